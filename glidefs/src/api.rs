@@ -9,6 +9,7 @@ mod answered;
 mod error;
 mod groups;
 mod guard;
+mod leases;
 mod openapi;
 mod placement;
 mod server;
@@ -55,6 +56,8 @@ const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0;
 pub struct Api {
     control: Control,
     token: Option<Secret>,
+    /// The listener is on a loopback address.
+    is_local: bool,
     /// True once a shutdown signal has arrived.
     stopping: watch::Receiver<bool>,
     /// While set, the health check fails with this text.
@@ -99,6 +102,7 @@ impl Api {
             fault: watch::Sender::new(None),
             slots: guard::Slots::new(),
             answered: answered::Answered::default(),
+            is_local: false,
             upgrades: None,
             upgrades_done: 0,
         }
@@ -109,6 +113,13 @@ impl Api {
     pub fn upgradable(mut self, upgrades: Upgrades, done: u32) -> Self {
         (self.upgrades, self.upgrades_done) = (Some(upgrades), done);
         self
+    }
+
+    pub(crate) fn listening_on(self, address: std::net::SocketAddr) -> Self {
+        Self {
+            is_local: address.ip().is_loopback(),
+            ..self
+        }
     }
 
     /// A handle with which the daemon fails the health check.
@@ -138,6 +149,8 @@ impl Api {
             .route("/api/exports/{name}/confirm", post(placement::confirm))
             .route("/api/exports/{name}/guest", post(placement::admit_guest))
             .route("/api/exports/{name}/cache", get(placement::cached))
+            .route("/api/exports/{name}/space", get(placement::space))
+            .route("/api/confirm", post(leases::confirm_all))
             .route("/api/cache", get(placement::list_cached))
             .route("/api/journals", get(placement::list_journals))
             .route(
@@ -158,17 +171,7 @@ impl Api {
             .route("/api/exports/{name}/forks", get(list_forks))
             .route("/api/exports/{name}/restore", post(restore))
             .route("/api/exports/{name}/renew-data", post(renew_data))
-            .route("/api/groups", get(groups::list).post(groups::form))
-            .route(
-                "/api/groups/{which}",
-                get(groups::get_one).delete(groups::end),
-            )
-            .route("/api/groups/{which}/fork", post(groups::fork))
-            .route(
-                "/api/groups/{which}/snapshots",
-                get(groups::list_snapshots).post(groups::take_snapshot),
-            )
-            .route("/api/groups/{which}/restore", post(groups::restore))
+            .merge(groups::routes())
             .route("/api/salvage", get(list_salvage))
             .route("/api/salvage/{id}", get(salvage_ranges))
             .route("/api/salvage/{id}/data", get(salvage_data))

@@ -243,6 +243,16 @@ enum Command {
     /// Reads the file names from standard input, one per line. The files are not encrypted.
     #[command(after_help = "Example:\n  echo notes.txt | glidefs files -c glidefs.toml put shared")]
     Files(files::Arguments),
+    /// Copy the surviving data of a damaged volume to a new volume, and report what is lost
+    ///
+    /// Does not require a running server. Exits with 0 once the copy is complete, even if data was lost.
+    #[command(after_help = "Example:\n  glidefs repair -c glidefs.toml vm-alice vm-alice-repaired")]
+    Repair {
+        #[command(flatten)]
+        config: ConfigArgument,
+        #[command(flatten)]
+        arguments: crate::daemon::RepairArguments,
+    },
     /// Read all published data of a volume from the store, and report damaged ranges
     ///
     /// Does not require a running server. Exits with 1 if it finds damage.
@@ -305,7 +315,7 @@ struct Remote {
         default_value = "http://127.0.0.1:8080"
     )]
     api: String,
-    /// API token (`servers.api.token`); prefer the environment variable
+    /// API token (`servers.api.token`); prefer the environment variable. Defaults to the token in ./glidefs.toml or /etc/glidefs
     #[arg(
         long,
         value_name = "TOKEN",
@@ -421,10 +431,11 @@ fn dispatch(
     environment: &Environment,
     hangups: Hangups,
 ) -> Result<ExitCode, Failure> {
+    let load =
+        |argument: &ConfigArgument| config_file::load(argument.config.as_deref(), environment);
     match command {
         Command::Run(argument) => {
-            let config = config_file::load(argument.config.as_deref(), environment)?;
-            crate::daemon::run(config, argument.config, environment, hangups)
+            crate::daemon::run(load(&argument)?, argument.config, environment, hangups)
         }
         Command::Init { path } => config_file::init(&path),
         Command::Check { config, json } => {
@@ -469,15 +480,12 @@ fn dispatch(
         } => back_up(&config, &target, &include, json, environment),
         Command::Files(arguments) => arguments.run(environment),
         Command::Key { command } => key::run(command, environment),
+        Command::Repair { config, arguments } => crate::daemon::repair(&load(&config)?, arguments),
         Command::Verify {
             config,
             volume,
             json,
-        } => crate::daemon::verify(
-            &config_file::load(config.config.as_deref(), environment)?,
-            &volume,
-            json,
-        ),
+        } => crate::daemon::verify(&load(&config)?, &volume, json),
         Command::Import(transfer) => transfer.import(environment),
         Command::Dump { transfer, length } => transfer.dump(length, environment),
         Command::Man { directory } => std::fs::create_dir_all(&directory)

@@ -6,6 +6,7 @@
 mod durability;
 mod placement;
 mod sender;
+mod space;
 #[cfg(test)]
 pub(crate) mod testing;
 
@@ -18,7 +19,9 @@ use world::sync::oneshot;
 
 pub use durability::{DurabilityDocument, DurabilityMode, SetDurabilityDocument};
 pub use placement::{CachedDocument, ConfirmDocument, GuestDocument, PlacementRequest};
+pub(crate) use sender::REQUESTS_MAX;
 pub use sender::{CONTROL_QUEUE_MAX, Control};
+pub use space::{HolderDocument, SpaceDocument};
 use world::meter::Latency;
 use world::meter::store::{StoreRequests, StoreUse};
 

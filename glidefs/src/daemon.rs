@@ -26,11 +26,13 @@ mod declared_exports;
 mod drain;
 mod files;
 mod handover;
+mod host;
 mod keys;
 mod nbd_tls;
 mod notify;
 mod probe;
 mod reload;
+mod repair;
 mod settings;
 mod shard_thread;
 mod upgrade;
@@ -59,6 +61,7 @@ pub(crate) use keys::{KeyChanged, KeyWish, Renewed, SlotView, keys, renew_data_k
 use notify::Supervisor;
 pub(crate) use probe::{Finding, Why, probe};
 use reload::Reload;
+pub(crate) use repair::{RepairArguments, repair};
 use shard_thread::{Ended, Orders, ShardThreads};
 use upgrade::Successor;
 pub(crate) use verify::verify;
@@ -66,8 +69,7 @@ pub(crate) use verify::verify;
 /// Silences dependencies, which would log an error for every failed TLS handshake. The store error has the same
 /// information and is logged once, with a remedy.
 const QUIET: &str = "rustls_platform_verifier=off,aws_=off";
-/// Threads for HTTP and object store I/O. CPU-bound work has its own threads.
-const EDGE_THREADS: usize = 2;
+
 /// How long API requests in flight may take to finish at exit.
 const EDGE_END_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Roughly the sync interval, since each sync leaves a few MB of free heap.
@@ -146,7 +148,9 @@ async fn serve(
     let (hand_over, handing) = watch::channel(false);
     let (upgrades, upgrades_asked) = channel(UPGRADES_ASKED_MAX);
     let api = Api::new(control.clone(), config.api.token.clone(), stopping.clone());
-    let api = api.upgradable(upgrades, successor.upgrades);
+    let api = api
+        .upgradable(upgrades, successor.upgrades)
+        .listening_on(config.api.address);
     let fault = api.fault();
     let declared = declared_exports::create(config.exports.clone(), control.clone(), api.fault());
     let api_url = start_api(&config, api).await?;
@@ -164,7 +168,8 @@ async fn serve(
         signal = signals.next() => stop_at_once(signal),
     };
     Box::pin(declared).await;
-    let cache_watch = cache_watch::CacheWatch::new(&settings::cache_folders(&config));
+    let cache_watch =
+        cache_watch::CacheWatch::new(&settings::cache_folders(&config, host::Host::detect()));
     spawn(cache_watch.run(control.clone(), fault));
     tracing::info!(config = %config.origin, "ready");
     output::line(banner::text(&config, &ready, &tls_addresses, &api_url));
@@ -309,7 +314,7 @@ fn listen(kind: SignalKind) -> Result<Signal, Failure> {
 
 fn edge() -> Result<Runtime, Failure> {
     Builder::new_multi_thread()
-        .worker_threads(EDGE_THREADS)
+        .worker_threads(host::Host::detect().store_threads())
         .thread_name("edge")
         .enable_all()
         .build()

@@ -467,18 +467,17 @@ impl<W: World> Export<W> {
                 patches: Vec::new(),
             }],
         };
-        let miss_pages: u64 = missing.iter().map(|m| m.pages.pages()).sum();
+
         let end = self.size_bytes.get().div_ceil(PAGE_BYTES);
-        self.ahead.follow(pages, end, miss_pages > 0);
-        if miss_pages > 0 && !self.read_kept(&missing, pages, out.bytes_mut()) {
+        self.ahead.follow(pages, end, !missing.is_empty());
+        let miss_pages = match indexing {
+            _ if missing.is_empty() || self.read_kept(&missing, pages, out.bytes_mut()) => 0,
             // Boxed to keep the future small for cache hits.
-            match indexing {
-                None => Box::pin(self.read_store(&missing, pages, out.bytes_mut())).await?,
-                Some(local) => {
-                    Box::pin(self.read_early(local, &missing, pages, out.bytes_mut())).await?;
-                }
+            None => Box::pin(self.read_store(&missing, pages, out.bytes_mut())).await?,
+            Some(local) => {
+                Box::pin(self.read_early(local, &missing, pages, out.bytes_mut())).await?
             }
-        }
+        };
         self.count(|io| {
             io.reads += 1;
             io.read_bytes += len;
@@ -532,7 +531,7 @@ impl<W: World> Export<W> {
         missing: &[Missing],
         whole: PageRange,
         out: &mut [u8],
-    ) -> Result<(), IoError> {
+    ) -> Result<u64, IoError> {
         let fetch = Box::pin(self.read_store(missing, whole, out));
         match race(fetch, local.indexed()).await {
             // The log may still have data that the store failed to deliver.
@@ -542,7 +541,7 @@ impl<W: World> Export<W> {
         self.may_read()?;
         let missing = local.read(whole, out).await;
         match &missing.map_err(|error| self.cache_failed(&error))?[..] {
-            [] => Ok(()),
+            [] => Ok(0),
             missing => Box::pin(self.read_store(missing, whole, out)).await,
         }
     }
@@ -561,19 +560,20 @@ impl<W: World> Export<W> {
     }
 
     /// Reads the missing pages from the store, with retries, then applies the log's partial-page writes in order.
+    /// Returns the number of pages that the cache lacked.
     async fn read_store(
         &self,
         missing: &[Missing],
         whole: PageRange,
         out: &mut [u8],
-    ) -> Result<(), IoError> {
+    ) -> Result<u64, IoError> {
         let wanted: Vec<PageRange> = missing.iter().map(|m| m.pages).collect();
         let mut failures = 0;
         let began = self.world.now();
-        loop {
+        let fetched_pages = loop {
             let read = pin!(self.frames.read(&wanted, whole, out));
             let error = match race(read, self.overdue(began)).await {
-                First::Left(Ok(())) => break,
+                First::Left(Ok(pages)) => break pages,
                 First::Left(Err(error)) | First::Right(Some(error)) => error,
                 First::Right(None) => return Err(IoError::Stopped),
             };
@@ -596,14 +596,14 @@ impl<W: World> Export<W> {
             if self.stops() {
                 return Err(IoError::Stopped);
             }
-        }
+        };
         for cause in ["read", "slow read"] {
             if self.causes.settle(cause) {
                 tracing::info!(export = %self.name, "reads from the store have recovered");
             }
         }
         apply_patches(missing, whole, out);
-        Ok(())
+        Ok(fetched_pages)
     }
 
     /// Times out a pending read. Returns another fetch's error once one occurs after the read's deadline, or `None` if

@@ -13,9 +13,9 @@ use crate::control::{
 
 /// The kind of an operation that permanently deletes a volume.
 pub(crate) const PURGE: &str = "purge";
-/// Limits on retained and on concurrently running operations.
-const KEPT_MAX: usize = 64;
-const RUNNING_MAX: usize = 4;
+/// Limits on retained operations, and on those that are queued or running.
+const KEPT_MAX: usize = 2 * RUNNING_MAX;
+const RUNNING_MAX: usize = 4096;
 
 /// A new operation with `total` steps.
 pub(crate) fn running(id: String, kind: &str, total: u64, now: UnixTime) -> OperationDocument {
@@ -41,7 +41,7 @@ pub(crate) struct Operations(RefCell<VecDeque<OperationDocument>>);
 impl Operations {
     pub(crate) fn get(&self, id: &str) -> Option<OperationDocument> {
         let all = self.0.borrow();
-        all.iter().find(|it| it.id == id).cloned()
+        all.iter().rfind(|it| it.id == id).cloned()
     }
 
     pub(crate) fn all(&self) -> Vec<OperationDocument> {
@@ -75,7 +75,7 @@ impl Operations {
     }
 
     fn change(&self, id: &str, change: impl FnOnce(&mut OperationDocument)) {
-        if let Some(found) = self.0.borrow_mut().iter_mut().find(|it| it.id == id) {
+        if let Some(found) = self.0.borrow_mut().iter_mut().rfind(|it| it.id == id) {
             change(found);
         }
     }
@@ -89,6 +89,11 @@ impl Operations {
             it.done += 1;
             it.exports.push(collected);
         });
+    }
+
+    /// Adds steps that were not known at the start.
+    pub(crate) fn extend(&self, id: &str, steps: u64) {
+        self.change(id, |it| it.total += steps);
     }
 
     /// Counts one step that has no result to report.
@@ -137,14 +142,16 @@ mod tests {
     }
 
     #[test]
-    fn few_run_at_a_time_and_the_oldest_that_ended_are_forgotten() {
+    fn the_running_ones_are_limited_and_the_oldest_that_ended_are_forgotten() {
         let operations = Operations::default();
-        for number in 0..3 {
+        for number in 0..RUNNING_MAX - 1 {
             operations.begin(operation(number)).expect("room");
         }
-        for number in 3..200 {
+        for number in RUNNING_MAX - 1..KEPT_MAX + 1 {
             operations.begin(operation(number)).expect("room");
-            operations.begin(operation(1000)).expect_err("four run");
+            operations
+                .begin(operation(usize::MAX))
+                .expect_err("too many run");
             operations.end(&number.to_string(), None, String::new());
         }
         assert_eq!(operations.all().len(), KEPT_MAX);
@@ -153,7 +160,7 @@ mod tests {
                 .get("0")
                 .is_some_and(|it| it.state == OperationState::Running)
         );
-        assert!(operations.get("3").is_none());
+        assert!(operations.get(&(RUNNING_MAX - 1).to_string()).is_none());
         operations.end("0", Some("broken".to_owned()), String::new());
         let ended = operations.get("0").expect("known");
         assert_eq!(

@@ -25,6 +25,7 @@ pub(crate) mod renew;
 mod restore;
 mod salvage;
 mod snapshots;
+mod space;
 mod stored;
 mod warm;
 
@@ -60,7 +61,7 @@ use crate::export::read::fetch_scheduler::FetchScheduler;
 use crate::export::read::fork_base::Lineage;
 use crate::export::registry::Registry;
 use crate::operations::Operations;
-use crate::sync::attempt::{PACKING_MAX, TIDYING_MAX};
+use crate::sync::plan::SegmentLimits;
 use answer::Answers;
 
 /// Backoff for reopening a cached volume while the store is unavailable.
@@ -71,6 +72,11 @@ const BRING_BACK: Backoff = Backoff {
 
 /// The second flush covers only the writes made during the first, so it is short.
 const FLUSHES_BEFORE_HANDOVER: u32 = 2;
+
+/// A shard runs one heavy maintenance pass for this many segments of its upload budget. Both take about as much memory.
+const UPLOADS_PER_TIDYING: usize = 16;
+const LIGHT_TIDYING_MAX: usize = 32;
+const RECLAIMING_MAX: usize = 32;
 
 /// A shard's settings.
 #[derive(Clone, Debug)]
@@ -163,18 +169,9 @@ impl<W: World> Shard<W> {
         journal: JournalConfig,
     ) -> Result<Self, ShardError> {
         let cache = Box::pin(Cache::open(world.clone(), config.cache)).await?;
-        let lazy_bucket = LazyBucket::new(world.clone(), store, config.bucket);
-        config.siblings.introduce(cache.id());
-        for local in cache.volumes() {
-            // Prefer this shard for a released volume too, because its data is still cached here.
-            match is_held(&cache, &local) {
-                true => config.siblings.keep(&local.name),
-                false => config.siblings.remember(&local.name),
-            }
-        }
-        let held = cache.volumes().into_iter();
-        let held = held.filter(|local| is_held(&cache, local));
-        let held: Vec<String> = held.map(|local| local.name).collect();
+        let lazy_bucket =
+            LazyBucket::new(world.clone(), store, config.bucket).caching_metadata(&cache);
+        let held = register_volumes(&cache, &config.siblings);
         let bucket = match held.is_empty() {
             true => Box::pin(lazy_bucket.bucket()).await,
             false => Box::pin(lazy_bucket.bucket_soon()).await,
@@ -188,17 +185,26 @@ impl<W: World> Shard<W> {
             tracing::error!(%error, "the store is unavailable; serving cached data and retrying (docs/runbooks/store-unavailable.md)");
         }
         let sync = &config.exports.sync;
+        let segment_bytes = SegmentLimits::from_blocks_per_batch(sync.blocks_per_batch).pages_max
+            * blockcache::PAGE_BYTES;
         let context = Rc::new(ShardContext {
             owner: Owner {
                 cache: cache.id(),
                 host: config.host,
             },
-            uploads: UploadLimiter::new(sync.uploads_total_min, sync.uploads_total_max),
+            uploads: UploadLimiter::new(
+                sync.uploads_total_min,
+                sync.uploads_total_max,
+                segment_bytes,
+            ),
             start_sync: crate::sync::start,
-            packing: Semaphore::new(PACKING_MAX),
+            packing: Semaphore::new(sync.uploads_total_min.max(2)),
             urgency: Default::default(),
             cuts: Default::default(),
-            tidying: Semaphore::new(TIDYING_MAX),
+            tidying: Semaphore::new((sync.uploads_total_max / UPLOADS_PER_TIDYING).max(1)),
+            light_tidying: Semaphore::new(LIGHT_TIDYING_MAX),
+            reclaiming: Semaphore::new(RECLAIMING_MAX),
+            recoveries: Default::default(),
             turns: FetchScheduler::new(),
             flights: Rc::default(),
             warming: Semaphore::new(WARM_READS_MAX),
@@ -328,6 +334,21 @@ impl<W: World> Shard<W> {
     }
 }
 
+/// Routes the log's volumes to this shard. Returns the names of those that must be reopened.
+fn register_volumes<W: World>(cache: &Cache<W>, siblings: &ShardMap) -> Vec<String> {
+    siblings.introduce(cache.id());
+    let (held, released): (Vec<_>, Vec<_>) = cache
+        .volumes()
+        .into_iter()
+        .partition(|local| is_held(cache, local));
+    held.iter().for_each(|local| siblings.keep(&local.name));
+    // Prefer this shard for a released volume too, because its data is still cached here.
+    released
+        .iter()
+        .for_each(|local| siblings.remember(&local.name));
+    held.into_iter().map(|local| local.name).collect()
+}
+
 /// Whether the log still has work to do for a volume, which must then be reopened. Besides being attached, it may have:
 ///
 /// - An open intent. A detach may not have reached the store, and until it does no other node can open the volume.
@@ -376,8 +397,8 @@ async fn brought_back<W: World>(registry: &Rc<Registry<W>>, name: &str) {
             return;
         }
         // Recheck under the lock: after a concurrent delete, opening would take the volume from its next owner.
-        let mut locals = context.cache.volumes().into_iter();
-        let is_meant = |it: &LocalVolume| it.name == name && Some(it.id) != purged;
+        let mut locals = context.cache.volumes_named(name).into_iter();
+        let is_meant = |it: &LocalVolume| Some(it.id) != purged;
         if !locals.any(|local| is_meant(&local) && is_held(&context.cache, &local)) {
             return;
         }
@@ -417,10 +438,8 @@ async fn since<W: World>(
     name: &str,
     purged: Option<Id>,
 ) -> Option<Since<W>> {
-    let mut locals = context.cache.volumes().into_iter();
-    let is_meant = |local: &LocalVolume| {
-        local.name == name && Some(local.id) != purged && is_held(&context.cache, local)
-    };
+    let mut locals = context.cache.volumes_named(name).into_iter();
+    let is_meant = |local: &LocalVolume| Some(local.id) != purged && is_held(&context.cache, local);
     let local = locals.find(|local| is_meant(local) && local.last <= local.published)?;
     let bucket = context.lazy_bucket.bucket().await.ok()?;
     let root = Box::pin(bucket.root(name)).await.ok()??;

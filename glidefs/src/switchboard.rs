@@ -20,7 +20,7 @@ use crate::export::context::shard_map::ShardMap;
 
 /// Concurrent requests. Any more wait in the queue. This matches a shard's own limit, so that health checks do not
 /// queue behind requests that wait for a hung store.
-const ANSWERS_MAX: usize = 1024;
+const ANSWERS_MAX: usize = 4 * crate::control::REQUESTS_MAX;
 /// Joins the ids of per-shard operations into the single id that the client sees.
 const AND: char = '+';
 

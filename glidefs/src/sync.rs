@@ -14,6 +14,7 @@
 
 pub(crate) mod attempt;
 mod fork;
+pub(crate) mod maintenance;
 mod member;
 pub mod plan;
 mod prove;
@@ -98,6 +99,8 @@ pub(crate) struct Syncer<W: World> {
     unsent: Cell<Option<Id>>,
     /// The last upload succeeded within the minimum interval between publishes.
     uploads_quickly: Cell<bool>,
+    /// The shard's count of recoveries when this task last started an attempt.
+    recoveries_seen: Cell<u64>,
 }
 
 /// The task's next action.
@@ -149,6 +152,7 @@ pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, exports: &[Rc<Expor
         turn: Cell::new(turn),
         unsent: Cell::default(),
         uploads_quickly: Cell::new(false),
+        recoveries_seen: Cell::new(0),
     };
     context.world.spawn(async move { syncer.run().await });
 }
@@ -301,6 +305,7 @@ impl<W: World> Syncer<W> {
     async fn sync(&self) -> Task {
         let (mut attempt, mut kept) = (None, Kept::default());
         let mut failures = 0;
+        self.recoveries_seen.set(*self.context.recoveries.borrow());
         let began = self.context.world.now();
         loop {
             match self.watched(self.step(&mut attempt, &kept)).await {
@@ -419,7 +424,7 @@ impl<W: World> Syncer<W> {
         if self.export().role() != Role::Leaving {
             for member in &self.members {
                 member.export.orders.news.notify_waiters();
-                member.tidy();
+                maintenance::after_publish(&self.context, &member.export);
             }
             return Task::GoesOn;
         }
@@ -429,6 +434,9 @@ impl<W: World> Syncer<W> {
             tracing::info!(export = %member.export.name(), "drained and detached: any node may open the volume now");
         }
         self.end(Role::Closed);
+        if let Ok(members) = self.together() {
+            maintenance::after_detach(&self.context, &members);
+        }
         Task::Ends
     }
 
@@ -436,6 +444,7 @@ impl<W: World> Syncer<W> {
         let causes = &self.export().causes;
         if causes.settle("sync") | causes.settle("sync fails") {
             tracing::info!(export = %self.names(), "sync to the store has recovered");
+            self.context.recoveries.send_modify(|count| *count += 1);
         }
     }
 
@@ -554,6 +563,7 @@ impl<W: World> Syncer<W> {
         let chance = u32::from_le_bytes(chance);
         let began = world.now();
         self.say_asked(asked, began);
+        let (mut recoveries, mut recovered_at) = (self.context.recoveries.subscribe(), None);
         loop {
             let is_leaving = self.export().role() == Role::Leaving;
             let mut members = self.members.iter();
@@ -572,7 +582,20 @@ impl<W: World> Syncer<W> {
                 asked => asked,
             };
             let deadline = began + BACKOFF.wait(failures, chance, kept);
-            if let First::Left(()) = race(world.sleep_until(deadline), woken).await {
+            let count = *recoveries.borrow_and_update();
+            if self.recoveries_seen.replace(count) < count {
+                recovered_at = recovered_at.or(Some(world.now()));
+            }
+            // Once another export has reached the store again, the backoff starts over.
+            let deadline = recovered_at.map_or(deadline, |at| {
+                deadline.min(at + BACKOFF.wait(1, chance, kept))
+            });
+            if let First::Left(()) = race(
+                world.sleep_until(deadline),
+                race(woken, recoveries.changed()),
+            )
+            .await
+            {
                 return Task::GoesOn;
             }
         }

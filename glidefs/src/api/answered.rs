@@ -19,7 +19,7 @@ use super::Api;
 use super::error::ApiError;
 
 /// Responses kept. One more evicts the oldest.
-const ANSWERS_MAX: usize = 256;
+const ANSWERS_MAX: usize = 4096;
 /// A larger response is sent but not kept.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 const PARAMETER: &str = "request_id=";

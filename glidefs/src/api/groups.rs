@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
+use axum::routing::{get, post};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -20,7 +21,7 @@ pub(super) struct ListQuery {
     after: String,
 }
 
-pub(super) async fn list(
+async fn list(
     State(api): State<Api>,
     query: Result<Query<ListQuery>, QueryRejection>,
 ) -> Answer<Vec<GroupDocument>> {
@@ -29,20 +30,20 @@ pub(super) async fn list(
     Ok(Json(api.control.ask(request).await?))
 }
 
-pub(super) async fn get_one(State(api): State<Api>, which: Name) -> Answer<GroupDocument> {
+async fn get_one(State(api): State<Api>, which: Name) -> Answer<GroupDocument> {
     let Path(which) = which?;
     let request = |reply| Request::Group(GroupRequest::Get(which, reply));
     Ok(Json(api.control.ask(request).await?))
 }
 
-pub(super) async fn form(State(api): State<Api>, body: Body) -> Answer<OperationDocument> {
+async fn form(State(api): State<Api>, body: Body) -> Answer<OperationDocument> {
     let example = "{\"name\": \"db\", \"members\": [\"db-log\", \"db-data\"]}";
     let wanted = parse(&body?, example)?;
     let request = |reply| Request::Group(GroupRequest::Form(wanted, reply));
     Ok(Json(api.control.ask(request).await?))
 }
 
-pub(super) async fn end(
+async fn end(
     State(api): State<Api>,
     which: Name,
     query: Result<Query<EndGroupQuery>, QueryRejection>,
@@ -52,7 +53,7 @@ pub(super) async fn end(
     Ok(Json(api.control.ask(request).await?))
 }
 
-pub(super) async fn fork(State(api): State<Api>, which: Name, body: Body) -> Answer<GroupDocument> {
+async fn fork(State(api): State<Api>, which: Name, body: Body) -> Answer<GroupDocument> {
     let Path(which) = which?;
     let example =
         "{\"name\": \"db2\", \"members\": {\"db-log\": \"db2-log\", \"db-data\": \"db2-data\"}}";
@@ -61,16 +62,13 @@ pub(super) async fn fork(State(api): State<Api>, which: Name, body: Body) -> Ans
     Ok(Json(api.control.ask(request).await?))
 }
 
-pub(super) async fn list_snapshots(
-    State(api): State<Api>,
-    which: Name,
-) -> Answer<Vec<GroupSnapshotDocument>> {
+async fn list_snapshots(State(api): State<Api>, which: Name) -> Answer<Vec<GroupSnapshotDocument>> {
     let Path(which) = which?;
     let request = |reply| Request::Group(GroupRequest::Snapshots(which, reply));
     Ok(Json(api.control.ask(request).await?))
 }
 
-pub(super) async fn take_snapshot(
+async fn take_snapshot(
     State(api): State<Api>,
     which: Name,
     body: Body,
@@ -81,13 +79,21 @@ pub(super) async fn take_snapshot(
     Ok(Json(api.control.ask(request).await?))
 }
 
-pub(super) async fn restore(
-    State(api): State<Api>,
-    which: Name,
-    body: Body,
-) -> Answer<OperationDocument> {
+async fn restore(State(api): State<Api>, which: Name, body: Body) -> Answer<OperationDocument> {
     let Path(which) = which?;
     let wanted = parse(&body?, "{\"snapshot\": \"before-upgrade\"}")?;
     let request = |reply| Request::Group(GroupRequest::Restore(which, wanted, reply));
     Ok(Json(api.control.ask(request).await?))
+}
+
+pub(super) fn routes() -> axum::Router<Api> {
+    axum::Router::new()
+        .route("/api/groups", get(list).post(form))
+        .route("/api/groups/{which}", get(get_one).delete(end))
+        .route("/api/groups/{which}/fork", post(fork))
+        .route(
+            "/api/groups/{which}/snapshots",
+            get(list_snapshots).post(take_snapshot),
+        )
+        .route("/api/groups/{which}/restore", post(restore))
 }

@@ -10,25 +10,22 @@ use world::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Api;
 use super::error::ApiError;
+use crate::control::REQUESTS_MAX;
 
-/// Concurrent mutating requests. Any more get `busy`. This is below the shard's own limit, so that stalled drains leave
-/// it capacity for read-only requests.
-pub(super) const CHANGES_MAX: usize = 16;
-/// Concurrent read-only requests.
-pub(super) const LOOKS_MAX: usize = 32;
-
-/// Permits for requests in progress.
+/// Permits for requests that are running or wait in a shard. Without one, a request gets `busy`.
 #[derive(Clone, Debug)]
 pub(super) struct Slots {
     changes: Arc<Semaphore>,
     looks: Arc<Semaphore>,
+    leases: Arc<Semaphore>,
 }
 
 impl Slots {
     pub(super) fn new() -> Self {
         Self {
-            changes: Arc::new(Semaphore::new(CHANGES_MAX)),
-            looks: Arc::new(Semaphore::new(LOOKS_MAX)),
+            changes: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            looks: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            leases: Arc::new(Semaphore::new(REQUESTS_MAX)),
         }
     }
 
@@ -36,6 +33,7 @@ impl Slots {
         let slots = match kind {
             Kind::Change => &self.changes,
             Kind::Look => &self.looks,
+            Kind::Lease => &self.leases,
         };
         Arc::clone(slots).try_acquire_owned().ok()
     }
@@ -45,6 +43,7 @@ impl Slots {
 enum Kind {
     Look,
     Change,
+    Lease,
 }
 
 /// Middleware that runs a request if it is authorized and a slot is free.
@@ -56,9 +55,9 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
     if let Some(refusal) = refusal(&api, request.headers(), kind) {
         return refusal;
     }
-    // Lease renewals must get through while slow drains use every slot for changes.
-    let kind = if request.uri().path().ends_with("/confirm") {
-        Kind::Look
+    // Lease renewals must get through whatever else is queued.
+    let kind = if request.method() == Method::POST && request.uri().path().ends_with("/confirm") {
+        Kind::Lease
     } else {
         kind
     };
@@ -75,7 +74,7 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
         next.run(request).await
     };
     match kind {
-        Kind::Look => answer.await,
+        Kind::Look | Kind::Lease => answer.await,
         Kind::Change => finish(answer).await,
     }
 }
@@ -104,6 +103,10 @@ fn refusal(api: &Api, headers: &HeaderMap, kind: Kind) -> Option<Response> {
         );
         return Some(error.into_response());
     }
+    if api.token.is_none() && api.is_local && headers.get(header::HOST).is_some_and(is_rebindable) {
+        let text = "an API without a token does not accept this `Host`; use 127.0.0.1 or localhost, or set `servers.api.token_file`";
+        return Some(ApiError::new(StatusCode::FORBIDDEN, "forbidden", text).into_response());
+    }
     let token = api.token.as_ref()?;
     let offered = headers
         .get(header::AUTHORIZATION)
@@ -122,4 +125,23 @@ fn refusal(api: &Api, headers: &HeaderMap, kind: Kind) -> Option<Response> {
         .headers_mut()
         .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     Some(response)
+}
+
+/// Whether a web page could have pointed this name at the loopback address (DNS rebinding), to read the API's responses.
+fn is_rebindable(host: &HeaderValue) -> bool {
+    let Ok(authority) = axum::http::uri::Authority::try_from(host.as_bytes()) else {
+        return !host.is_empty();
+    };
+    let name = authority
+        .host()
+        .trim_matches(['[', ']', '.'])
+        .to_ascii_lowercase();
+    let is_own = name
+        .as_bytes()
+        .eq_ignore_ascii_case(rustix::system::uname().nodename().to_bytes());
+    name.contains('.')
+        && name.parse::<std::net::IpAddr>().is_err()
+        && !name.ends_with(".localhost")
+        && name != "localhost.localdomain"
+        && !is_own
 }

@@ -40,6 +40,8 @@ const ROUTES: &[(&str, &str, Schema, Schema, Schema)] = &[
     ("post /api/exports/{name}/warm", "Fill the cache", NONE, of::<WarmUpDocument>, EXPORT),
     ("post /api/exports/{name}/promote", "Take ownership", of::<JournalQuery>, of::<PromoteDocument>, EXPORT),
     ("post /api/exports/{name}/detach", "Drain and release", NONE, NONE, EXPORT),
+    ("post /api/confirm", "Confirm ownership of many exports", NONE, of::<super::leases::Claims>, list::<super::leases::Ownership>),
+    ("get /api/exports/{name}/space", "Show what snapshots and forks hold", NONE, NONE, of::<SpaceDocument>),
     ("post /api/exports/{name}/confirm", "Confirm ownership", NONE, of::<ConfirmDocument>, of::<ConfirmDocument>),
     ("post /api/exports/{name}/guest", "Admit the VM of an older placement", NONE, of::<GuestDocument>, of::<GuestDocument>),
     ("post /api/exports/{name}/accept-loss", "Accept missing writes", of::<JournalQuery>, of::<AcceptLossDocument>, EXPORT),
@@ -134,7 +136,7 @@ mod tests {
     #[test]
     fn every_route_is_described() {
         let document = super::document();
-        let routes = include_str!("../api.rs")
+        let routes = concat!(include_str!("../api.rs"), include_str!("groups.rs"))
             .split(".route(")
             .skip(1)
             .map(|it| it.split('"').nth(1).unwrap());

@@ -6,7 +6,7 @@ use axum::extract::{Path, State};
 use super::{Answer, Api, Body, Name, parse};
 use crate::control::{
     CachedDocument, ConfirmDocument, DurabilityDocument, ExportDocument, GuestDocument,
-    PlacementRequest, Reply, Request, SetDurabilityDocument,
+    PlacementRequest, Reply, Request, SetDurabilityDocument, SpaceDocument,
 };
 
 pub(super) async fn list_cached(State(api): State<Api>) -> Answer<Vec<CachedDocument>> {
@@ -16,6 +16,11 @@ pub(super) async fn list_cached(State(api): State<Api>) -> Answer<Vec<CachedDocu
 pub(super) async fn cached(State(api): State<Api>, name: Name) -> Answer<CachedDocument> {
     let Path(name) = name?;
     send(&api, |reply| PlacementRequest::Cached(name, reply)).await
+}
+
+pub(super) async fn space(State(api): State<Api>, name: Name) -> Answer<SpaceDocument> {
+    let Path(name) = name?;
+    send(&api, |reply| PlacementRequest::Space(name, reply)).await
 }
 
 pub(super) async fn detach(State(api): State<Api>, name: Name) -> Answer<ExportDocument> {

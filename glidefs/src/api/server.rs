@@ -16,7 +16,10 @@ use world::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::program::tls::Acceptor;
 
 /// Concurrent connections. Further ones wait in the kernel's backlog.
-pub const API_CONNECTIONS_MAX: usize = 128;
+pub const API_CONNECTIONS_MAX: usize = 4 * crate::control::REQUESTS_MAX;
+
+/// The kernel drops further connection attempts, which delays them by a second.
+const BACKLOG: i32 = 4096;
 /// A connection that sends no request for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// Avoids a busy loop when `accept` fails, for example for lack of file descriptors.
@@ -40,6 +43,10 @@ pub enum BindError {
 pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
     TcpListener::bind(address)
         .await
+        .and_then(|listener| {
+            rustix::net::listen(&listener, BACKLOG)?;
+            Ok(listener)
+        })
         .map_err(|error| match error.kind() {
             ErrorKind::AddrInUse => BindError::InUse { address },
             _ => BindError::Other { address, error },

@@ -874,7 +874,7 @@ async fn drains_that_hang_leave_room_to_look() {
         }
     };
     let mut held = Vec::new();
-    for _ in 0..guard::CHANGES_MAX {
+    for _ in 0..crate::control::REQUESTS_MAX {
         let drain = call("POST", "/api/exports/a/drain");
         spawn(async move {
             drain.await;

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::Remote;
 use crate::api::{ErrorDocument, HealthDocument};
+use crate::config::{Environment, Secret};
 use crate::control::ExportDocument;
 use crate::program::Failure;
 
@@ -18,6 +19,8 @@ use crate::program::Failure;
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Timeout for GET requests. Mutating requests have none, because a drain can take long.
 const LOOK_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Outlasts the server's retries while the store throttles.
+const STORE_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Response size limit. A list of 10,000 exports needs a tenth of it.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
@@ -27,7 +30,7 @@ pub(super) struct Client<'a> {
     url: &'a str,
     authority: String,
     tls: Option<std::sync::Arc<rustls::ClientConfig>>,
-    token: Option<&'a str>,
+    token: Option<Secret>,
 }
 
 /// The server's response: the parsed JSON, or an error.
@@ -73,14 +76,30 @@ impl<'a> Client<'a> {
                 .then(|| remote.tls_config())
                 .transpose()?,
             url,
+            token: remote.token.clone().map(Secret::new).or_else(|| {
+                crate::program::config_file::local_token(
+                    &authority,
+                    &Environment::default().with_files(crate::program::read_secret),
+                )
+            }),
             authority,
-            token: remote.token.as_deref(),
         })
     }
 
     /// GETs a JSON response.
     pub(super) async fn look<T: DeserializeOwned>(&self, path: &str) -> Result<Said<T>, Failure> {
-        self.look_within(LOOK_WAIT_MAX, path).await
+        let reads_store = ["/api/exports/", "/api/exports?stored", "/api/groups"]
+            .iter()
+            .any(|it| path.starts_with(it));
+        self.look_within(
+            if reads_store {
+                STORE_WAIT_MAX
+            } else {
+                LOOK_WAIT_MAX
+            },
+            path,
+        )
+        .await
     }
 
     /// GETs a binary response.
@@ -153,7 +172,7 @@ impl<'a> Client<'a> {
             .uri(path)
             .header(HOST, &self.authority)
             .header(CONTENT_TYPE, "application/json");
-        if let Some(token) = self.token {
+        if let Some(token) = self.token.as_ref().map(Secret::reveal) {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
         let request = request

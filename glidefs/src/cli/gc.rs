@@ -6,7 +6,9 @@ use hyper::Method;
 
 use super::client::{Client, Said, block_on, operation_path};
 use super::{GcCommand, operation};
-use crate::control::{CollectedDocument, GcDocument, OperationDocument, OperationState};
+use crate::control::{
+    CollectedDocument, GcDocument, OperationDocument, OperationState, SpaceDocument,
+};
 use crate::program::text::{bytes_text, table};
 use crate::program::{Failure, output};
 
@@ -38,6 +40,22 @@ pub(super) fn run(command: GcCommand) -> Result<ExitCode, Failure> {
             let said: Said<OperationDocument> = block_on(client.look(&operation_path(&id)))?;
             show(&said.or_refused()?, json)
         }
+        GcCommand::Usage {
+            export,
+            remote,
+            json,
+        } => {
+            let client = Client::new(&remote)?;
+            let said: Said<SpaceDocument> =
+                block_on(client.look(&super::client::export_path(&export, "/space")))?;
+            let space = said.or_refused()?;
+            if json {
+                output::json(&space);
+            } else {
+                output::line(usage_text(&space));
+            }
+            Ok(ExitCode::SUCCESS)
+        }
         GcCommand::List { remote, json } => {
             let client = Client::new(&remote)?;
             let said: Said<Vec<OperationDocument>> = block_on(client.look("/api/operations"))?;
@@ -62,6 +80,30 @@ pub(super) fn show(operation: &OperationDocument, json: bool) -> Result<ExitCode
         Some(error) => Err(Failure::refused(error.clone())),
         None => Ok(ExitCode::SUCCESS),
     }
+}
+
+fn usage_text(space: &SpaceDocument) -> String {
+    let row = |holder: &str, bytes| [holder.to_owned(), bytes_text(bytes), String::new()];
+    let mut rows = vec![row("current contents", space.current_bytes)];
+    rows.extend(
+        space
+            .snapshots
+            .iter()
+            .map(|it| row(&format!("snapshot {}", it.name), it.held_bytes)),
+    );
+    rows.extend(space.forks.iter().map(|it| {
+        [
+            format!("fork {}", it.name),
+            bytes_text(it.held_bytes),
+            bytes_text(it.own_bytes),
+        ]
+    }));
+    rows.extend([
+        row("several, or readers", space.shared_bytes),
+        row("nothing", space.garbage_bytes),
+        row("total", space.stored_bytes),
+    ]);
+    table(["HELD BY", "SIZE", "FORK'S OWN DATA"], &rows)
 }
 
 fn list_text(all: &[OperationDocument]) -> String {
@@ -98,7 +140,7 @@ fn text(operation: &OperationDocument) -> String {
         return format!("{}: {}", operation.kind, state_text(operation));
     }
     if operation.exports.is_empty() {
-        return "no export is open for writing on this server: name an export, or run this on the server that has it open"
+        return "no export is open for writing on this server, and no detached volume has much garbage: name an export, or run this on the server that has it open"
             .to_owned();
     }
     let rows: Vec<_> = operation.exports.iter().map(row).collect();

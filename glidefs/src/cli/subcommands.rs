@@ -358,7 +358,7 @@ pub(super) enum GroupCommand {
 pub(super) enum GcCommand {
     /// Compact the map and mostly dead segments, and delete unreferenced objects
     Run {
-        /// Export name; defaults to all exports that are open for writing on this server
+        /// Export name; defaults to this server's writable exports and all detached volumes
         export: Option<String>,
         #[command(flatten)]
         remote: Remote,
@@ -374,6 +374,16 @@ pub(super) enum GcCommand {
         /// Idempotency key: a retry with the same value does not repeat the operation
         #[arg(long, value_name = "ID")]
         request_id: Option<String>,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show how much stored data each snapshot and fork of a volume holds alone
+    Usage {
+        /// Export name
+        export: String,
+        #[command(flatten)]
+        remote: Remote,
         /// Print JSON
         #[arg(long)]
         json: bool,

@@ -17,6 +17,8 @@ const PREPARE_ON_CONNECT: &str = "servers.nbd.prepare_on_connect";
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct FullConfig {
     pub base: Config,
+    /// `cache.shards` is set. Otherwise the host determines the shards of a new cache.
+    pub has_shard_count: bool,
     /// A connect to a volume that another node owns acts as `prepare` (protocol rule 23).
     pub prepare_on_connect: bool,
     /// The Ceph pool for journals.
@@ -79,6 +81,7 @@ impl FullConfig {
         }
         let api_tls = TlsSettings::read(&mut source, "servers.api.tls");
         let exports = super::exports::read(&mut source);
+        let has_shard_count = source.has("cache.shards");
         let notes = source.take_notes();
         source.finish()?;
         let mut base = base.expect("a missing required value was reported as a problem");
@@ -91,6 +94,7 @@ impl FullConfig {
             .filter(|_| nbd_tls.is_none());
         Ok(Self {
             base,
+            has_shard_count,
             cloud,
             nbd_addresses,
             nbd_tls,
@@ -100,6 +104,21 @@ impl FullConfig {
             journal,
             journals_by_default: durability.as_deref() == Some("ceph"),
         })
+    }
+
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.base.warnings();
+        if self.api.token.is_none() && !warnings.iter().any(|it| it.contains("servers.api.token")) {
+            warnings.push("the API has no token, so every user on this host can purge volumes; set `servers.api.token_file`".to_owned());
+        }
+        warnings
+    }
+
+    /// The API's address and token in `text`. Ignores the other settings, which may need the server's environment.
+    pub(crate) fn api_only(text: &str, environment: &Environment) -> Option<super::ApiSettings> {
+        Some(super::read_api(
+            &mut Source::parse("", text, environment).ok()?,
+        ))
     }
 
     /// The keys whose effective values differ in `other`.
@@ -161,6 +180,7 @@ impl From<Config> for FullConfig {
             api_tls: None,
             exports: BTreeMap::new(),
             base,
+            has_shard_count: false,
             prepare_on_connect: false,
             journal: None,
             journals_by_default: false,

@@ -28,6 +28,8 @@ pub enum PlacementRequest {
     PromoteWithoutJournal(String, PromoteDocument, Reply<ExportDocument>),
     /// Accepts a loss even if the volume's Ceph journal cannot be read.
     AcceptLossWithoutJournal(String, AcceptLossDocument, Reply<ExportDocument>),
+    /// Reports what keeps a volume's stored data.
+    Space(String, Reply<super::SpaceDocument>),
 }
 
 impl PlacementRequest {
@@ -37,6 +39,7 @@ impl PlacementRequest {
             Self::ListCached(_) | Self::ListJournals(_) => None,
             Self::Cached(name, _)
             | Self::Detach(name, _)
+            | Self::Space(name, _)
             | Self::Confirm(name, ..)
             | Self::AdmitGuest(name, ..)
             | Self::PromoteWithoutJournal(name, ..)

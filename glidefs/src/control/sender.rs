@@ -8,8 +8,11 @@ use super::{ControlError, ControlErrorKind, ExportDocument, PrepareDocument, Rep
 
 /// Requests that wait for the shard. A full queue makes the API wait.
 pub const CONTROL_QUEUE_MAX: usize = 64;
+/// API requests of one kind (changes, reads or lease confirmations) that may be queued or running.
+pub(crate) const REQUESTS_MAX: usize = 8192;
+
 /// Concurrent prepare requests. Any more are rejected and must be retried.
-const PREPARATIONS_MAX: usize = 1024;
+const PREPARATIONS_MAX: usize = REQUESTS_MAX;
 
 /// Sends control requests to a shard.
 #[derive(Clone, Debug)]

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use world::sync::watch;
 
 use crate::control::{Control, ControlError, ControlErrorKind, PutDocument, Request};
@@ -11,6 +12,7 @@ use crate::control::{Control, ControlError, ControlErrorKind, PutDocument, Reque
 /// A store outage delays readiness by this much at most. The work then continues in the background.
 const READY_WAIT_MAX: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+const CONCURRENT_MAX: usize = 64;
 
 /// The health check fails from this call until the returned future completes.
 pub(super) fn create(
@@ -20,19 +22,22 @@ pub(super) fn create(
 ) -> impl Future<Output = ()> {
     fault.send_replace((!exports.is_empty()).then(|| "creating the declared exports".to_owned()));
     let all = async move {
-        for (name, size_gb) in exports {
-            while let Err(error) = ensure(&control, &name, size_gb).await {
-                if error.kind != ControlErrorKind::Unavailable {
-                    tracing::warn!(
-                        export = name,
-                        error = error.message,
-                        "cannot create or grow a declared export"
-                    );
-                    break;
+        let control = &control;
+        stream::iter(exports)
+            .for_each_concurrent(CONCURRENT_MAX, |(name, size_gb)| async move {
+                while let Err(error) = ensure(control, &name, size_gb).await {
+                    if error.kind != ControlErrorKind::Unavailable {
+                        tracing::warn!(
+                            export = name,
+                            error = error.message,
+                            "cannot create or grow a declared export"
+                        );
+                        break;
+                    }
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-        }
+            })
+            .await;
     };
     async move {
         if tokio::time::timeout(READY_WAIT_MAX, tokio::spawn(all))

@@ -163,6 +163,13 @@ async fn store(world: &LinuxWorld, plan: Plan) -> Result<String, Wrong> {
     let protection = prefix_text(found.prefix, is_encrypted);
     let mut text =
         format!("{url}: reachable, conditional writes, lists and ranges work, {protection}");
+    if store
+        .delete("probe/absent")
+        .await
+        .is_err_and(|it| it.kind == world::StoreErrorKind::Refused)
+    {
+        text += "; warning: these credentials cannot delete objects, so no space is ever reclaimed; allow `s3:DeleteObject` or its equivalent (docs/guides/production.md)";
+    }
     if store.checks_before_replace() {
         text += &format!("; {}", glidefs_volume::IF_MATCH_HINT);
     }

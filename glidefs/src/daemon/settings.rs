@@ -9,6 +9,7 @@ use glidefs_volume::BucketConfig;
 use world::Address;
 use world::linux::{LinuxStore, RadosJournal, ReadKeys, StoreConfig, StoreKeys, StoreOptions};
 
+use super::host::Host;
 use crate::config::{Config, FullConfig, SHARD_CACHE_BYTES_MAX, Secret, StoreAccess, StoreKind};
 use crate::control::DurabilityMode;
 use crate::export::clients::Sharing;
@@ -141,11 +142,18 @@ pub(super) fn bucket(config: &Config) -> BucketConfig {
 
 /// The shards' cache directories: the configured one for the first shard, and subdirectories for the others. Includes
 /// those left by a run with more shards, because they may hold unpublished writes.
-pub(super) fn cache_folders(config: &Config) -> Vec<PathBuf> {
+pub(super) fn cache_folders(config: &FullConfig, host: Host) -> Vec<PathBuf> {
     let dir = &config.cache.dir;
+    // An existing cache keeps its layout, because more shards would shrink the logs that it has.
+    let is_fixed = config.has_shard_count || dir.join("log").exists();
+    let shards = if is_fixed {
+        config.cache.shards
+    } else {
+        host.shards(config.cache.size_bytes)
+    };
     let others = (1_usize..).map(|number| dir.join(format!("shard-{number}")));
     let others = others.enumerate();
-    let wanted = others.take_while(|(at, folder)| at + 1 < config.cache.shards || folder.is_dir());
+    let wanted = others.take_while(|(at, folder)| at + 1 < shards || folder.is_dir());
     let mut folders = vec![dir.clone()];
     folders.extend(wanted.map(|(_, folder)| folder));
     folders
@@ -160,6 +168,7 @@ pub(super) fn shard(config: &Config, folder: &Path, of: usize) -> ShardConfig {
     // One export may use most of the dirty limit, but must leave some for the others.
     cache.volume_dirty_bytes_max = cache.dirty_bytes_max / 4 * 3;
     let uploads = SyncConfig::default();
+    let scaled = |segments: usize| (segments * Host::detect().sync_scale()).div_ceil(of);
     let uname = rustix::system::uname();
     let host = uname.nodename().to_string_lossy().into_owned();
     let mut shard = ShardConfig::new(cache, bucket(config), host);
@@ -184,8 +193,9 @@ pub(super) fn shard(config: &Config, folder: &Path, of: usize) -> ShardConfig {
                 }
             },
             // Split the server-wide upload limits among the shards.
-            uploads_total_min: uploads.uploads_total_min.div_ceil(of),
-            uploads_total_max: uploads.uploads_total_max.div_ceil(of),
+            uploads_total_min: scaled(uploads.uploads_total_min),
+            uploads_total_max: scaled(uploads.uploads_total_max),
+            uploads_max: scaled(uploads.uploads_max),
             ..uploads
         },
         #[cfg(feature = "planted")]
@@ -210,6 +220,27 @@ pub(super) fn shard(config: &Config, folder: &Path, of: usize) -> ShardConfig {
 mod tests {
     use super::*;
     use crate::config::Environment;
+
+    #[test]
+    fn only_a_new_cache_without_a_setting_gets_more_shards_on_a_large_host() {
+        let dir = tempfile::tempdir().unwrap();
+        let shards = |setting: &str| {
+            let text = format!(
+                "storage.url = 'memory://'\n[cache]\ndir = '{}'\ndisk_size_gb = 1000\n{setting}",
+                dir.path().display()
+            );
+            cache_folders(
+                &FullConfig::parse("test", &text, &Default::default()).unwrap(),
+                Host { cpus: 64 },
+            )
+            .len()
+        };
+        assert_eq!((shards(""), shards("shards = 1")), (8, 1));
+        for existing in ["log", "shard-1"] {
+            std::fs::create_dir(dir.path().join(existing)).unwrap();
+        }
+        assert_eq!((shards(""), shards("shards = 3")), (2, 3));
+    }
 
     #[test]
     #[expect(

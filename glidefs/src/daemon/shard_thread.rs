@@ -24,6 +24,7 @@ use world::sync::{Receiver, Sender, channel, oneshot, watch};
 use world::{Address, Listener, World};
 
 use super::handover::Baton;
+use super::host::Host;
 use super::settings::{self, StoreSettings};
 use crate::config::FullConfig;
 use crate::control::{Control, DurabilityMode, ExportDocument, Request};
@@ -135,9 +136,9 @@ impl ShardThreads {
             // Ignore errors: binding the socket reports them more clearly.
             let _made = std::fs::create_dir_all(folder);
         }
-        let folders = settings::cache_folders(config);
+        let folders = settings::cache_folders(config, Host::detect());
         let count = folders.len();
-        if count > config.cache.shards {
+        if config.has_shard_count && count > config.cache.shards {
             tracing::warn!(
                 shards = count,
                 wanted = config.cache.shards,
@@ -326,8 +327,7 @@ fn start(linux: LinuxConfig, plan: Plan) -> Result<oneshot::Receiver<Ended>, Fai
 }
 
 pub(super) fn linux(edge: Handle) -> LinuxConfig {
-    let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    LinuxConfig::new(edge, threads)
+    LinuxConfig::new(edge, Host::detect().cpus)
 }
 
 pub(super) fn ring_text(error: &io::Error) -> String {

@@ -14,14 +14,19 @@ use crate::program::text::bytes_text;
 use crate::program::{Failure, output};
 
 /// The owner may compact the map between an open and its pin.
-const OPEN_ATTEMPTS_MAX: u32 = 8;
+pub(super) const OPEN_ATTEMPTS_MAX: u32 = 8;
 
-pub(crate) fn verify(config: &FullConfig, name: &str, json: bool) -> Result<ExitCode, Failure> {
+/// Runs `work` on the configured bucket. `action` names the work in an error.
+pub(super) fn with_bucket<T: 'static>(
+    config: &FullConfig,
+    action: &str,
+    work: impl AsyncFnOnce(Bucket<LinuxWorld>) -> Result<T, Box<dyn Error>> + 'static,
+) -> Result<T, Failure> {
     let runtime = edge()?;
     let store = StoreSettings::new(config)
         .open(runtime.handle().clone())
         .map_err(Failure::unusable)?;
-    let (settings, target) = (settings::bucket(config), name.to_owned());
+    let settings = settings::bucket(config);
     let outcome = world::linux::run(linux(runtime.handle().clone()), |world: LinuxWorld| {
         Box::pin(async move {
             // Opening an empty prefix would initialize it.
@@ -32,13 +37,20 @@ pub(crate) fn verify(config: &FullConfig, name: &str, json: bool) -> Result<Exit
                 settings,
             ))
             .await?;
-            Box::pin(check(&bucket, &target)).await
+            Box::pin(work(bucket)).await
         })
     });
     runtime.shutdown_timeout(EDGE_END_WAIT_MAX);
-    let report = outcome
+    outcome
         .map_err(|error| Failure::unusable(ring_text(&error)))?
-        .map_err(|error| Failure::unusable(format!("cannot verify `{name}`: {error}")))?;
+        .map_err(|error| Failure::unusable(format!("cannot {action}: {error}")))
+}
+
+pub(crate) fn verify(config: &FullConfig, name: &str, json: bool) -> Result<ExitCode, Failure> {
+    let target = name.to_owned();
+    let report = with_bucket(config, &format!("verify `{name}`"), async move |bucket| {
+        Box::pin(check(&bucket, &target)).await
+    })?;
     if json {
         let mut document = serde_json::json!(report);
         document["volume"] = name.into();
@@ -55,7 +67,7 @@ pub(crate) fn verify(config: &FullConfig, name: &str, json: bool) -> Result<Exit
         let verdict = match report.damaged.is_empty() {
             true => "no damage".to_owned(),
             false => format!(
-                "{} damaged (docs/runbooks/volume-vanished.md)",
+                "{} damaged; `glidefs repair` copies the rest to a new volume (docs/runbooks/volume-vanished.md)",
                 bytes_text(report.damaged_bytes)
             ),
         };

@@ -49,15 +49,21 @@ pub struct ShardContext<W: World> {
     pub(crate) owner: Owner,
     pub(crate) config: ExportConfig,
     pub(crate) start_sync: StartSync<W>,
-    /// Limits the segments in memory or uploading, across all exports, in FIFO order.
+    /// Limits the segments in memory or uploading, across all exports.
     pub(crate) uploads: UploadLimiter,
-    /// Limits how many of those segments are being read and sealed.
+    /// Limits how many large segments are being read and sealed.
     pub(crate) packing: Semaphore,
     pub(crate) urgency: urgency::Urgency,
     pub(crate) cuts: CutBudget,
     /// Limits concurrent map and segment maintenance. Each pass holds up to 16 MiB of data in memory, both compressed
     /// and uncompressed.
     pub(crate) tidying: Semaphore,
+    /// Limits maintenance passes that need little memory and mostly wait for the store.
+    pub(crate) light_tidying: Semaphore,
+    /// Limits concurrent purges and requested garbage collections.
+    pub(crate) reclaiming: Semaphore,
+    /// Counts the syncs that succeeded after a failure, so the other exports can shorten their backoff.
+    pub(crate) recoveries: world::sync::watch::Sender<u64>,
     /// Schedules the exports' reads from the store.
     pub(crate) turns: Rc<FetchScheduler>,
     pub(crate) flights: Rc<InFlightFetches>,

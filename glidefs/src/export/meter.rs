@@ -9,7 +9,7 @@ use world::meter::Histogram;
 use crate::control::{IoDocument, LatenciesDocument};
 
 /// Meters kept. At the limit, those of closed exports are dropped, and their counters restart from zero.
-const EXPORTS_MAX: usize = 4096;
+const EXPORTS_MAX: usize = 16_384;
 
 /// Counts of one export since the server started.
 #[derive(Debug, Default)]

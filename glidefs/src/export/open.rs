@@ -149,19 +149,23 @@ impl<W: World> ShardContext<W> {
 
     /// All the log's volumes with this name, starting with the one that `root` belongs to.
     pub(crate) fn local_volumes(&self, name: &str, root: Option<&RootView>) -> Vec<LocalVolume> {
-        let mut found: Vec<LocalVolume> = self.cache.volumes();
+        let mut found = self.cache.volumes_named(name);
         let id = root.map(|root| root.volume);
         // A damaged log may know a volume by its id alone.
-        found.retain(|local| local.name == name || Some(local.id) == id);
+        found.extend(
+            id.and_then(|id| self.cache.volume(id)?.state())
+                .filter(|it| it.name != name),
+        );
         found.sort_by_key(|local| (Some(local.id) != id, !local.attached));
         found
     }
 
     /// The log's state of the fork with this name, if it is waiting to be published.
     pub(crate) fn pending_fork(&self, name: &str) -> Option<LocalVolume> {
-        let known = self.cache.volumes().into_iter();
-        let mut pending = known.filter(|local| local.base.is_some() && local.attached);
-        pending.find(|local| local.name == name)
+        self.cache
+            .volumes_named(name)
+            .into_iter()
+            .find(|local| local.base.is_some() && local.attached)
     }
 
     /// Opens a fork that exists only in the log. Its sync task publishes it.
@@ -377,7 +381,7 @@ impl<W: World> ShardContext<W> {
 
     async fn create(&self, name: &str, size_bytes: u64) -> Result<Attempted<W>, ConnectError> {
         self.check_log(name, false)?;
-        check_named(name, &self.cache.volumes())?;
+        check_named(name, &self.cache.damaged_volumes())?;
         // Another shard may have an unpublished fork with this name.
         if self.siblings.is_elsewhere(name) {
             return Err(ConnectError::Elsewhere(name.to_owned()));

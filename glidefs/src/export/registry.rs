@@ -35,7 +35,7 @@ const GROUPS_MAX: u32 = 8;
 /// Timeout for checking with the store that this node still owns an idle export.
 const LOOK_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Connections from one client to one export: a quarter of the server's limit, so that one guest cannot lock out the
+/// Connections from one client to one export: far below the server's limit, so that one guest cannot lock out the
 /// others.
 const CONNECTIONS_OF_ONE_MAX: u32 = 1024;
 
@@ -57,6 +57,8 @@ pub struct Registry<W: World> {
     context: Rc<ShardContext<W>>,
     open: RefCell<BTreeMap<String, Rc<Export<W>>>>,
     doors: RefCell<BTreeMap<String, Weak<Semaphore>>>,
+    opens_since_sweep: Cell<usize>,
+    locks_since_sweep: Cell<usize>,
     former: Rc<DepartedClients>,
     /// Read-only exports that clients connected to. One name can have several, each at its own cut.
     read_only: RefCell<Vec<std::rc::Weak<Export<W>>>>,
@@ -71,6 +73,8 @@ impl<W: World> Registry<W> {
             context,
             open: RefCell::default(),
             doors: RefCell::default(),
+            opens_since_sweep: Cell::new(0),
+            locks_since_sweep: Cell::new(0),
             former: Rc::new(DepartedClients::of(departed)),
             read_only: RefCell::default(),
             prepares_on_connect: Cell::new(false),
@@ -129,12 +133,27 @@ impl<W: World> Registry<W> {
         open.retain(|_name, export| !is_over(export));
     }
 
+    fn let_go_sometimes(&self) {
+        let count = self.open.borrow().len();
+        if is_sweep_due(&self.opens_since_sweep, count) {
+            self.let_go();
+        }
+    }
+
     pub(crate) fn get(&self, name: &str) -> Option<Rc<Export<W>>> {
         let mut open = self.open.borrow_mut();
         if open.get(name).is_some_and(|export| is_over(export)) {
             open.remove(name);
         }
         open.get(name).cloned()
+    }
+
+    /// The stored volume of an export that is open for writing here.
+    pub(crate) fn owned_volume(&self, name: &str) -> Option<Volume<W>> {
+        self.get(name)
+            .filter(|it| it.role() == Role::ReadWrite)?
+            .frames()
+            .volume()
     }
 
     /// Locks a name. Hold the guard for the whole change.
@@ -183,7 +202,9 @@ impl<W: World> Registry<W> {
 
     fn semaphore(&self, name: &str) -> Arc<Semaphore> {
         let mut doors = self.doors.borrow_mut();
-        doors.retain(|_name, door| door.strong_count() > 0);
+        if is_sweep_due(&self.locks_since_sweep, doors.len()) {
+            doors.retain(|_name, door| door.strong_count() > 0);
+        }
         let door = doors.get(name).and_then(Weak::upgrade);
         door.unwrap_or_else(|| {
             let door = Arc::new(Semaphore::new(1));
@@ -350,7 +371,7 @@ impl<W: World> Registry<W> {
             return asked;
         }
         // Clean up here, because if names are never reused, nothing else may look up the ended exports.
-        self.let_go();
+        self.let_go_sometimes();
         for export in exports {
             let before = self.get(export.name());
             if let Some(before) = before.filter(|it| it.role() == Role::Prepared) {
@@ -388,7 +409,7 @@ impl<W: World> Registry<W> {
             return Ok(before);
         }
         let export = Box::pin(self.context.snapshot_export(&name, opened)).await?;
-        self.let_go();
+        self.let_go_sometimes();
         self.open.borrow_mut().insert(name, Rc::clone(&export));
         Ok(export)
     }
@@ -401,7 +422,14 @@ impl<W: World> Registry<W> {
         };
         let fellows = removed.together();
         let mut open = self.open.borrow_mut();
-        open.retain(|_name, export| !fellows.iter().any(|it| Rc::ptr_eq(it, export)));
+        for fellow in fellows {
+            if open
+                .get(fellow.name())
+                .is_some_and(|it| Rc::ptr_eq(it, &fellow))
+            {
+                open.remove(fellow.name());
+            }
+        }
     }
 
     /// Waits for a detach in progress, which either completes or is abandoned at its next failure.
@@ -671,6 +699,12 @@ impl<W: World> Exports for Registry<W> {
         names.dedup();
         names
     }
+}
+
+/// Spaces the sweeps of a table with `len` entries so that each call pays for at most 16 of them.
+fn is_sweep_due(calls: &Cell<usize>, len: usize) -> bool {
+    calls.update(|calls| if calls >= len / 16 { 0 } else { calls + 1 });
+    calls.get() == 0
 }
 
 fn anothers(name: &str, peer: &Peer) -> ConnectError {

@@ -5,7 +5,17 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use super::{Failure, output};
-use crate::config::{Config, Environment, FILE_NAME, FullConfig, TEMPLATE};
+use crate::config::{Config, Environment, FILE_NAME, FullConfig, Secret, TEMPLATE};
+
+/// Where commands look for the API's token. The NixOS module writes the last file.
+const TOKEN_SOURCES: [&str; 3] = [
+    FILE_NAME,
+    "/etc/glidefs/glidefs.toml",
+    "/etc/glidefs/api.toml",
+];
+
+/// The line of the template that `init` replaces.
+const TOKEN_FILE_LINE: &str = r#"# token_file = "${CREDENTIALS_DIRECTORY}/api-token""#;
 
 /// Loads `named`, else `./glidefs.toml`, else the embedded default. Reports a fallback on standard error.
 pub(crate) fn load(named: Option<&Path>, environment: &Environment) -> Result<FullConfig, Failure> {
@@ -75,14 +85,19 @@ fn place(named: Option<&Path>) -> Option<&Path> {
     named.or_else(|| here.exists().then_some(here))
 }
 
-/// Writes the commented template. Fails if `path` exists.
+/// Writes the commented template, and a random API token next to it. Fails if `path` exists.
 pub(crate) fn init(path: &Path) -> Result<ExitCode, Failure> {
-    match write_new(path) {
+    let token_file = working_dir()?.join(path).with_added_extension("token");
+    match write_template(path, &token_file) {
         Ok(()) => {
             output::line(format!(
                 "Wrote {}. Start the server with: glidefs run -c {}",
                 path.display(),
                 path.display()
+            ));
+            output::line(format!(
+                "The API requires the token in {}. Commands find it through ./{FILE_NAME} or /etc/glidefs/{FILE_NAME}; otherwise set GLIDEFS_API_TOKEN.",
+                token_file.display()
             ));
             Ok(ExitCode::SUCCESS)
         }
@@ -97,15 +112,59 @@ pub(crate) fn init(path: &Path) -> Result<ExitCode, Failure> {
     }
 }
 
+fn write_template(path: &Path, token_file: &Path) -> std::io::Result<()> {
+    let value = toml::Value::from(token_file.to_string_lossy().replace('$', "$$"));
+    write_new(
+        path,
+        &TEMPLATE.replace(TOKEN_FILE_LINE, &format!("token_file = {value}")),
+    )?;
+    let mut random = [0; 32];
+    rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
+    match write_new(token_file, &format!("{}\n", blake3::Hash::from(random))) {
+        // Clients may still use the token of an earlier configuration.
+        Err(error) if error.kind() == ErrorKind::AlreadyExists && is_trusted(token_file) => Ok(()),
+        Err(error) => {
+            std::fs::remove_file(path)?;
+            Err(std::io::Error::other(format!(
+                "{}: {error}",
+                token_file.display()
+            )))
+        }
+        Ok(()) => Ok(()),
+    }
+}
+
+/// The token of the server on this host that listens on `authority`, if the user can read its configuration.
+pub(crate) fn local_token(authority: &str, environment: &Environment) -> Option<Secret> {
+    let wanted: std::net::SocketAddr =
+        authority.replace("localhost:", "127.0.0.1:").parse().ok()?;
+    TOKEN_SOURCES
+        .iter()
+        .map(Path::new)
+        .filter(|it| is_trusted(it))
+        .find_map(|path| {
+            let api = FullConfig::api_only(&std::fs::read_to_string(path).ok()?, environment)?;
+            let is_any = api.address.ip().is_unspecified() && api.address.port() == wanted.port();
+            api.token
+                .filter(|_| wanted.ip().is_loopback() && (api.address == wanted || is_any))
+        })
+}
+
+/// Another user's configuration could name any of this user's files as the token.
+fn is_trusted(path: &Path) -> bool {
+    rustix::fs::stat(path)
+        .is_ok_and(|it| it.st_uid == 0 || it.st_uid == rustix::process::geteuid().as_raw())
+}
+
 /// Uses mode 0600 because the file will hold passwords.
-fn write_new(path: &Path) -> std::io::Result<()> {
+fn write_new(path: &Path, text: &str) -> std::io::Result<()> {
     use std::os::unix::fs::OpenOptionsExt;
     let mut file = std::fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(path)?;
-    file.write_all(TEMPLATE.as_bytes())?;
+    file.write_all(text.as_bytes())?;
     file.sync_all()
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_util::{StreamExt, stream};
 use world::World;
 use world::sync::Semaphore;
 
@@ -13,8 +14,8 @@ use glidefs_nbd::device::ConnectError;
 use glidefs_volume::{Limits, RootView, VolumeError, VolumeState};
 
 use crate::control::{
-    ControlError, ControlErrorKind, ExportDocument, OperationDocument, PlacementRequest,
-    PutDocument, Reply, Request, ServerDocument,
+    ControlError, ControlErrorKind, ExportDocument, GroupRequest, OperationDocument,
+    PlacementRequest, PutDocument, Reply, Request, ServerDocument,
 };
 use crate::export::document::{of_export, of_parts, owner_text, to_limits};
 use crate::export::group::{self, Door};
@@ -33,10 +34,11 @@ use crate::shard::{
     salvage, snapshots, warm,
 };
 
-/// Requests handled concurrently. Further requests wait.
-const ANSWERS_MAX: usize = 32;
+/// Changes and store lookups that are handled concurrently. Further ones wait, each in their own queue.
+const CHANGES_MAX: usize = 256;
+const LOOKUPS_MAX: usize = 64;
 /// Limit on running and waiting requests. Further requests are dropped, so their callers get an error.
-const ASKED_MAX: usize = 1024;
+const ASKED_MAX: usize = 4 * crate::control::REQUESTS_MAX;
 const GIB: f64 = 1_073_741_824.0;
 /// Volumes are whole pages.
 const PAGE: u64 = blockcache::PAGE_BYTES;
@@ -48,7 +50,8 @@ pub(super) type Answer<T> = Result<T, ControlError>;
 #[derive(Debug)]
 pub(super) struct Answers<W: World> {
     registry: Rc<Registry<W>>,
-    slots: Arc<Semaphore>,
+    changes: Arc<Semaphore>,
+    lookups: Arc<Semaphore>,
     asked: Rc<Cell<usize>>,
 }
 
@@ -56,7 +59,8 @@ impl<W: World> Answers<W> {
     pub(super) fn new(registry: Rc<Registry<W>>) -> Self {
         Self {
             registry,
-            slots: Arc::new(Semaphore::new(ANSWERS_MAX)),
+            changes: Arc::new(Semaphore::new(CHANGES_MAX)),
+            lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
             asked: Rc::default(),
         }
     }
@@ -75,18 +79,50 @@ impl<W: World> Answers<W> {
         if self.asked.get() >= ASKED_MAX && !is_quick {
             return;
         }
-        let (asked, slots) = (Rc::clone(&self.asked), Arc::clone(&self.slots));
+        let (asked, slots) = (
+            Rc::clone(&self.asked),
+            self.queue_for(&request).filter(|_| !is_quick).cloned(),
+        );
         asked.set(asked.get() + 1);
         let registry = Rc::clone(&self.registry);
         self.registry.context().world.spawn(async move {
-            let slot = match is_quick {
-                true => None,
-                false => Some(slots.acquire_owned().await.expect("never closed")),
+            let slot = match slots {
+                None => None,
+                Some(slots) => slots.acquire_owned().await.ok(),
             };
             Box::pin(perform(&registry, request)).await;
             drop(slot);
             asked.set(asked.get() - 1);
         });
+    }
+
+    fn queue_for(&self, request: &Request) -> Option<&Arc<Semaphore>> {
+        match request {
+            // A drain can take minutes, and already queues for the upload budget.
+            Request::Get(name, _) | Request::Drain(name, _) | Request::DrainOnly(name, _)
+                if self.registry.get(name).is_some() =>
+            {
+                None
+            }
+            Request::Get(..)
+            | Request::ListStored(..)
+            | Request::Snapshots(..)
+            | Request::Snapshot(..)
+            | Request::Forks(..)
+            | Request::Salvage(..)
+            | Request::SalvageRanges(..)
+            | Request::SalvageData(..)
+            | Request::Group(
+                GroupRequest::List(..) | GroupRequest::Get(..) | GroupRequest::Snapshots(..),
+            )
+            | Request::Placement(
+                PlacementRequest::ListCached(..)
+                | PlacementRequest::Cached(..)
+                | PlacementRequest::Space(..)
+                | PlacementRequest::Durability(_, None, _),
+            ) => Some(&self.lookups),
+            _ => Some(&self.changes),
+        }
     }
 }
 
@@ -507,17 +543,15 @@ pub(super) async fn open<W: World>(
 /// publish (fenced or stopped) or that need an operator's action first.
 pub(super) async fn drain_all<W: World>(registry: &Registry<W>) -> Vec<ExportDocument> {
     let exports = registry.exports();
-    for export in &exports {
-        if let Some(local) = export.local_state() {
-            export.orders.drain(local.last);
-        }
-    }
-    for export in &exports {
-        // Each iteration is one failed attempt, and the sync task handles the backoff. A fork whose parent needs an
-        // operator's action stays in the log unchanged for the next start.
-        let is_hopeless = || export.halted().is_some() || export.orders.is_stuck();
-        while export.drain().await.is_err() && !is_hopeless() {}
-    }
+    // All drains start together. One that started later would also wait for the writes made meanwhile.
+    stream::iter(&exports)
+        .for_each_concurrent(None, async |export| {
+            // Each iteration is one failed attempt, and the sync task handles the backoff. A fork whose parent needs an
+            // operator's action stays in the log unchanged for the next start.
+            let is_hopeless = || export.halted().is_some() || export.orders.is_stuck();
+            while export.drain().await.is_err() && !is_hopeless() {}
+        })
+        .await;
     exports.iter().map(|export| of_export(export)).collect()
 }
 

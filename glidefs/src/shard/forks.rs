@@ -23,6 +23,8 @@ use crate::export::{Export, Role};
 /// Forks per page. The client requests the next page with the last ID.
 const PAGE_MAX: usize = 200;
 
+const SHORT_DRAIN_BYTES_MAX: u64 = 16 << 20;
+
 /// Forks an export. If this node owns it, the fork has its state at one instant between request and response. Otherwise
 /// the fork has the last published state.
 ///
@@ -69,7 +71,7 @@ pub(super) async fn fork<W: World>(
     let failed = |error: VolumeError| volume_failure(&error);
     let snapshot = wanted.snapshot.clone();
     let fork = Fork::new(name, snapshot, &wanted.name, id, nonce).map_err(failed)?;
-    let fork = fork.inheriting_journal(context.journal.store.is_some());
+    let mut fork = fork.inheriting_journal(context.journal.store.is_some());
     if is_taken {
         // The name may belong to this same fork, which gets a different ID when it replaces a purged volume.
         let bucket = context.lazy_bucket.bucket().await.map_err(failed)?;
@@ -84,12 +86,15 @@ pub(super) async fn fork<W: World>(
     }
     let local = context.local_volume(name, None);
     if live && has_newest(registry, name, local).await {
-        drain(registry, name).await?;
+        Box::pin(drain_parent(registry, name, &mut fork)).await?;
     }
     let bucket = context.lazy_bucket.bucket().await.map_err(failed)?;
     if wanted.request_id.is_some() {
         // The store may create the fork even if its response is lost.
         context.lineage.sent(id);
+    }
+    if let Some(parent) = registry.owned_volume(name) {
+        parent.expect_fork(&fork);
     }
     let child = Box::pin(bucket.fork(&fork)).await;
     let child = child.map_err(|error| match error {
@@ -101,6 +106,23 @@ pub(super) async fn fork<W: World>(
     })?;
     tracing::info!(export = name, fork = %wanted.name, cut = %child.cut, "forked");
     Ok(document(name, wanted, child))
+}
+
+/// Pins the parent meanwhile if the drain is short. A pin without its fork blocks garbage collection.
+async fn drain_parent<W: World>(registry: &Registry<W>, name: &str, fork: &mut Fork) -> Answer<()> {
+    let is_short = registry
+        .context()
+        .local_volume(name, None)
+        .is_some_and(|it| (1..=SHORT_DRAIN_BYTES_MAX).contains(&it.dirty_bytes));
+    let pinned = async {
+        if let Some(parent) = registry.owned_volume(name).filter(|_| is_short) {
+            parent.pin_for(fork).await;
+        }
+    };
+    futures_util::future::join(Box::pin(drain(registry, name)), Box::pin(pinned))
+        .await
+        .0
+        .map(drop)
 }
 
 /// Fails early if this node already knows that the snapshot does not exist. Starting the fork would leave a pin that
@@ -115,9 +137,7 @@ async fn made_of<W: World>(
     let Some(snapshot) = &wanted.snapshot else {
         return Ok(None);
     };
-    let open = registry.get(name);
-    let owner = open.filter(|export| export.role() == Role::ReadWrite);
-    let Some(volume) = owner.and_then(|export| export.frames().volume()) else {
+    let Some(volume) = registry.owned_volume(name) else {
         return Ok(None);
     };
     if volume.snapshots().iter().any(|it| it.name == *snapshot) {
@@ -141,15 +161,15 @@ async fn made_of<W: World>(
 /// volume do not count.
 fn is_taken<W: World>(registry: &Registry<W>, name: &str, id: Id) -> bool {
     let stays = |local: &LocalVolume| local.attached || local.last > local.published;
-    let mut known = registry.context().cache.volumes().into_iter();
-    known.any(|local| local.name == name && local.id != id && stays(&local))
+    let mut known = registry.context().cache.volumes_named(name).into_iter();
+    known.any(|local| local.id != id && stays(&local))
 }
 
 /// Whether another volume with this name was ever open here. It may still be in the store, and its clients would get
 /// the fork instead.
 fn was_here<W: World>(registry: &Registry<W>, name: &str, id: Id) -> bool {
-    let mut known = registry.context().cache.volumes().into_iter();
-    known.any(|local| local.name == name && local.id != id && local.epoch > Epoch(0))
+    let mut known = registry.context().cache.volumes_named(name).into_iter();
+    known.any(|local| local.id != id && local.epoch > Epoch(0))
 }
 
 /// A fork that is here, and not in the store yet.

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use blockcache::Id;
+use futures_util::{StreamExt, stream};
 use glidefs_volume::{
     Collected, Deletes, Flattened, KeptAll, MaintenanceConfig, MaintenanceReport, Scope, Swept,
     Volume, VolumeError,
@@ -18,9 +19,13 @@ use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
 use crate::operations::running;
+use crate::sync::maintenance::add_up;
 
 /// Maximum passes over one export. Every pass but the last moves as much data as a pass may.
 const PASSES_MAX: u32 = 1000;
+
+/// Volumes that one run collects concurrently.
+pub(super) const EXPORTS_MAX: usize = 8;
 /// Passes that merge the whole map to find the garbage. A pass that merges does not repack, so later ones merge only at the
 /// usual thresholds. Otherwise a steady writer would keep the run from repacking or ending.
 const MERGING_PASSES: u32 = 3;
@@ -75,18 +80,19 @@ pub(super) fn run<W: World>(
             false => Deletes::Really,
         },
         flattens: wanted.flatten,
+        is_named: wanted.export.is_some(),
     };
+    // Every shard gets a server-wide request, and one is enough for the volumes that none has open.
+    let includes_detached = wanted.export.is_none() && context.siblings.is_first();
     let registry = Rc::clone(registry);
     context.world.spawn(async move {
         let context = registry.context();
-        let mut failure = None;
-        for name in names {
-            context.operations.at(&id, &name);
-            match Box::pin(gc(&registry, &name, options)).await {
-                Ok(collected) => context.operations.collected(&id, collected),
-                // Continue with the other exports.
-                Err(error) => failure = Some(format!("`{name}`: {error}")),
-            }
+        let mut failure = Box::pin(gc_each(&registry, &id, names, options)).await;
+        if includes_detached {
+            failure = Box::pin(super::space::reclaim_all(&registry, &id, options.deletes))
+                .await
+                .err()
+                .or(failure);
         }
         let now = context.world.unix_time().to_string();
         context.operations.end(&id, failure, now);
@@ -99,6 +105,35 @@ pub(super) fn run<W: World>(
 struct GcWish {
     deletes: Deletes,
     flattens: bool,
+    /// The request names the export. Only then is data defragmented that a snapshot or fork would keep a second time.
+    is_named: bool,
+}
+
+/// Returns the last failure.
+async fn gc_each<W: World>(
+    registry: &Registry<W>,
+    id: &str,
+    names: Vec<String>,
+    options: GcWish,
+) -> Option<String> {
+    let context = registry.context();
+    let mut failure = None;
+    let runs = stream::iter(names).map(async |name| {
+        let _permit = context.reclaiming.acquire().await;
+        context.operations.at(id, &name);
+        Box::pin(gc(registry, &name, options))
+            .await
+            .map_err(|error| format!("`{name}`: {error}"))
+    });
+    let mut runs = runs.buffered(EXPORTS_MAX);
+    while let Some(outcome) = runs.next().await {
+        match outcome {
+            Ok(collected) => context.operations.collected(id, collected),
+            // Continue with the other exports.
+            Err(error) => failure = Some(error),
+        }
+    }
+    failure
 }
 
 async fn gc<W: World>(
@@ -121,7 +156,9 @@ async fn gc_of<W: World>(
     export: &Export<W>,
     options: GcWish,
 ) -> Answer<CollectedDocument> {
-    let GcWish { deletes, flattens } = options;
+    let GcWish {
+        deletes, flattens, ..
+    } = options;
     let Some(volume) = export.frames().volume() else {
         let text = "the store has been unreachable since startup; try again when it is available";
         return Err(ControlError::new(ControlErrorKind::Unavailable, text));
@@ -135,7 +172,9 @@ async fn gc_of<W: World>(
     }
     if owns && deletes == Deletes::Really {
         volume.forget_pins();
+        let defragmented = Box::pin(defragment(registry, export, &volume, options)).await?;
         tidied = Box::pin(repack(registry, export, &volume)).await?;
+        tidied.repacked.moved_bytes += defragmented;
     }
     let failed = |error: VolumeError| volume_failure(&error);
     let collected = match owns {
@@ -197,6 +236,37 @@ fn note(owns: bool, collected: &Collected, swept: &Swept) -> Option<String> {
     })
 }
 
+/// Rewrites the fragmented ranges, and returns the bytes uploaded.
+async fn defragment<W: World>(
+    registry: &Registry<W>,
+    export: &Export<W>,
+    volume: &Volume<W>,
+    options: GcWish,
+) -> Answer<u64> {
+    if !options.is_named
+        && Box::pin(volume.newest_held_cut())
+            .await
+            .map_err(|error| volume_failure(&error))?
+            .is_some()
+    {
+        return Ok(0);
+    }
+    let (context, mut total, mut next) = (registry.context(), 0, Some(0));
+    while let Some(from) = next {
+        let permit = context.tidying.acquire().await;
+        may_go_on(registry, export)?;
+        let bytes;
+        (bytes, next) = Box::pin(volume.defragment(from, &context.config.sync.tidy))
+            .await
+            .map_err(|error| volume_failure(&error))?;
+        drop(permit);
+        export.count(|io| io.repacked_bytes += bytes);
+        total += bytes;
+        publish_edits(export, volume).await?;
+    }
+    Ok(total)
+}
+
 /// Merges the map and repacks mostly dead segments until there is nothing left to gain.
 async fn repack<W: World>(
     registry: &Registry<W>,
@@ -225,9 +295,7 @@ async fn repack<W: World>(
         drop(turn);
         let tidied = tidied.map_err(|error| volume_failure(&error))?;
         crate::sync::count(export, &tidied);
-        all.repacked.moved_bytes += tidied.repacked.moved_bytes;
-        all.collected.deleted_objects += tidied.collected.deleted_objects;
-        all.collected.deleted_bytes += tidied.collected.deleted_bytes;
+        add_up(&mut all, &tidied);
         // A concurrent publish may have taken the edits, so their absence alone does not mean that nothing is left.
         let changed = had_edits || tidied.uncovers || tidied.repacked.victims > 0;
         if !changed && !volume.has_edits() {

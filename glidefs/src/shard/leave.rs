@@ -9,7 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use blockcache::LocalVolume;
-use world::race::{join_all, race};
+use futures_util::{StreamExt, stream};
+use world::race::race;
 use world::{Instant, World};
 
 use super::purge::is_note;
@@ -18,9 +19,11 @@ use crate::export::{Export, Role};
 use crate::sync::ENDING_ASKED_MAX;
 
 /// Concurrent detaches.
-const DETACHES_MAX: usize = 64;
+const DETACHES_MAX: usize = 256;
 /// If no detach succeeds for this long, the remaining exports stay owned.
 const DETACH_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Throttling extends that time by at most this much.
+const THROTTLED_WAIT_MAX: Duration = Duration::from_secs(180);
 // A detach that waits for `Retry-After` must get another attempt within the timeout.
 const _: () = assert!(ENDING_ASKED_MAX.as_secs() * 2 <= DETACH_WAIT_MAX.as_secs());
 
@@ -29,24 +32,27 @@ const _: () = assert!(ENDING_ASKED_MAX.as_secs() * 2 <= DETACH_WAIT_MAX.as_secs(
 pub(super) async fn leave_all<W: World>(registry: &Registry<W>) -> Vec<String> {
     let exports = registry.exports();
     let world = &registry.context().world;
-    let next = Cell::new(0);
+
     // Each success restarts the timeout, so that it scales with the number of exports.
     let give_up_at = Cell::new(world.now() + DETACH_WAIT_MAX);
-    let worker = || async {
-        while let Some(export) = exports.get(next.replace(next.get() + 1)) {
-            if leave(world, export, &give_up_at).await == Role::Closed {
+    stream::iter(&exports)
+        .for_each_concurrent(DETACHES_MAX, async |export| {
+            if leave(registry, export, &give_up_at).await == Role::Closed {
                 give_up_at.set(world.now() + DETACH_WAIT_MAX);
             }
-        }
-    };
-    let workers = DETACHES_MAX.min(exports.len());
-    join_all((0..workers).map(|_| worker()).collect()).await;
+        })
+        .await;
     let unclear = exports.iter().filter(|e| e.role() == Role::Leaving);
     unclear.map(|export| export.name().to_owned()).collect()
 }
 
 /// Waits until the export has detached, cannot detach, or times out. Returns its role at that point.
-async fn leave<W: World>(world: &W, export: &Rc<Export<W>>, give_up_at: &Cell<Instant>) -> Role {
+async fn leave<W: World>(
+    registry: &Registry<W>,
+    export: &Rc<Export<W>>,
+    give_up_at: &Cell<Instant>,
+) -> Role {
+    let (world, store) = (&registry.context().world, &registry.context().lazy_bucket);
     export.orders.leave();
     loop {
         let news = export.orders.news.notified();
@@ -55,7 +61,8 @@ async fn leave<W: World>(world: &W, export: &Rc<Export<W>>, give_up_at: &Cell<In
         if !matches!(role, Role::ReadWrite | Role::Leaving) || is_held {
             return role;
         }
-        let until = give_up_at.get();
+        let until = (store.throttled_until() + DETACH_WAIT_MAX)
+            .clamp(give_up_at.get(), give_up_at.get() + THROTTLED_WAIT_MAX);
         if world.now() >= until {
             return role;
         }

@@ -49,6 +49,9 @@ pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Place
             );
         }
         PlacementRequest::ListJournals(reply) => send(reply, Ok(super::durability::list(registry))),
+        PlacementRequest::Space(name, reply) => {
+            send(reply, super::space::report(registry, &name).await);
+        }
         PlacementRequest::Detach(name, reply) => send(reply, detach(registry, &name).await),
         PlacementRequest::PromoteWithoutJournal(name, how, reply) => {
             let promoted = super::promote::run(registry, &name, &how, IfJournalLost::Continue);

@@ -108,7 +108,7 @@ fn bury<W: World>(
     let world = registry.context().world.clone();
     world.spawn(async move {
         let context = registry.context();
-        let operations = &context.operations;
+        let permit = context.reclaiming.acquire().await; let operations = &context.operations;
         let before = Cell::new(0);
         let tell = |purged: &Purged| {
             if purged.deleted_objects == 1 {
@@ -121,7 +121,7 @@ fn bury<W: World>(
             Box::pin(bucket.evict_readers(&name)).await.ok();
         }
         let buried = Box::pin(bucket.bury(&name, &tell)).await;
-        let mut is_held = false;
+        drop(permit); let mut is_held = false;
         let failure = match buried {
             Ok(all) => {
                 is_held = is_held_of(&all, &name);

@@ -12,7 +12,7 @@ use glidefs_volume::{
     VolumeState, is_of_fork,
 };
 use world::World;
-use world::race::join_all;
+use world::race::{First, any, join_all, race};
 
 use super::fork::ForksDue;
 use super::member::Member;
@@ -20,13 +20,10 @@ use super::plan::{SegmentLimits, SegmentPlan, plan, within};
 use super::{SyncError, Syncer};
 use crate::export::Role;
 use crate::export::context::cut_budget::Reservation;
+use crate::export::context::upload_limiter::{Priority, UploadPermit};
 use crate::export::journal::{self, Journal};
 use crate::export::prefetch::boot;
 
-/// Segments that are read and sealed concurrently, across all exports.
-pub(crate) const PACKING_MAX: usize = 4;
-/// Concurrent maintenance passes. Sixteen at once used half a gigabyte.
-pub(crate) const TIDYING_MAX: usize = 1;
 /// How often a partly uploaded cut may be replaced by a newer one.
 const REPLACEMENTS_MAX: u32 = 4;
 
@@ -325,15 +322,17 @@ impl<W: World> Syncer<W> {
         join_all(laid.collect()).await;
     }
 
-    /// An export or group queues for one upload permit at a time, and rejoins at the back. Concurrent syncs thus share
-    /// the permits evenly, and a lone sync gets them all.
+    /// An export or group queues for one upload permit at a time, which the fair queue relies on.
     async fn upload_all(
         &self,
         attempt: &Attempt<W>,
         cuts: &[Option<Cut<W>>],
     ) -> Result<(), SyncError> {
         let failure = RefCell::new(None);
-        let _watched = Vec::from_iter(self.members.iter().map(Member::watch_urgency));
+        let mut segments = attempt.parts.iter().flat_map(|it| &it.segments);
+        let _watched = segments
+            .any(|it| it.plan.is_large())
+            .then(|| Vec::from_iter(self.members.iter().map(Member::watch_urgency)));
         let parts = self.members.iter().zip(&attempt.parts).zip(cuts);
         let open = parts.flat_map(|((member, part), cut)| {
             let open = part.segments.iter().filter(|it| !it.is_uploaded());
@@ -345,8 +344,11 @@ impl<W: World> Syncer<W> {
             .then(async |(member, cut, segment)| {
                 // Take the permit before reading, to bound the memory of all syncs. Few segments are packed at a time,
                 // so most of those that wait for a slow store are already compressed.
-                let turn = self.context.uploads.turn().await;
-                let packing = self.context.packing.acquire().await.expect("never closed");
+                let turn = self.upload_permit(segment.plan.data_bytes()).await;
+                let packing = match segment.plan.is_large() {
+                    true => self.context.packing.acquire().await.ok(),
+                    false => None,
+                };
                 ((member, cut, segment), turn, packing)
             });
         let uploads = turns.map(async |((member, cut, segment), turn, packing)| {
@@ -365,6 +367,25 @@ impl<W: World> Syncer<W> {
             .for_each(|()| std::future::ready(()))
             .await;
         failure.into_inner().map_or(Ok(()), Err)
+    }
+
+    /// Waits for the upload budget, and moves ahead in its queue as soon as a client waits for this sync.
+    async fn upload_permit(&self, bytes: u64) -> UploadPermit<'_> {
+        let awaited = async {
+            while !self.members.iter().any(Member::is_awaited) {
+                any(self
+                    .members
+                    .iter()
+                    .map(|it| it.export.orders.wake.notified())
+                    .collect())
+                .await;
+            }
+        };
+        let uploads = &self.context.uploads;
+        match race(awaited, uploads.acquire(bytes, Priority::Background)).await {
+            First::Left(()) => uploads.acquire(bytes, Priority::Awaited).await,
+            First::Right(permit) => permit,
+        }
     }
 
     /// Publishes the attempt for all members.

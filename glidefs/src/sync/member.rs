@@ -15,8 +15,8 @@ use world::race::race;
 use world::sync::{SemaphorePermit, oneshot};
 use world::{Instant, World};
 
-use super::plan::{FRAME_PAGES_MAX, FrameKind, FramePlan, SegmentLimits, SegmentPlan};
-use super::{SyncError, count};
+use super::SyncError;
+use super::plan::{FRAME_PAGES_MAX, FrameKind, FramePlan, SegmentPlan};
 use crate::export::apply_patches;
 use crate::export::context::ShardContext;
 use crate::export::context::upload_limiter::UploadPermit;
@@ -69,6 +69,7 @@ impl<W: World> Member<W> {
         let (orders, state) = (&self.export.orders, self.state());
         orders.drain_to() > state.published
             || orders.has_snapshots()
+            || orders.has_settings()
             || orders.is_leaving()
             || orders.skips_delay(self.context.world.now())
             || self.forks_wait(&state)
@@ -77,7 +78,10 @@ impl<W: World> Member<W> {
     /// Whether the sync must stop yielding to clients, because a request waits for it or it is overdue. Otherwise a
     /// neighbour that keeps the shard busy could make a fast writer's sync lag, however fast the store is (promise 3).
     fn is_urgent(&self) -> bool {
-        self.is_late() || !self.is_writable() || self.is_ordered(&self.state())
+        // The remaining half of a delay lets the sync finish before it is late.
+        self.local.dirty_age() >= self.context.config.sync.delay * 3 / 2
+            || !self.is_writable()
+            || self.is_ordered(&self.state())
     }
 
     /// Until the result is dropped, this member can end the shard's wait for idle CPU time.
@@ -178,55 +182,6 @@ impl<W: World> Member<W> {
         }
     }
 
-    /// Compacts the map and reclaims space in the background. Later syncs publish the result.
-    pub(super) fn tidy(&self) {
-        let Some(volume) = self.export.frames().volume() else {
-            return;
-        };
-        if self.export.is_to_be_tidied.replace(true) {
-            return;
-        }
-        let (export, context) = (Rc::clone(&self.export), Rc::clone(&self.context));
-        self.context.world.spawn(async move {
-            let sync = &context.config.sync;
-            let turn = context.tidying.acquire().await.expect("never closed");
-            export.is_to_be_tidied.set(false);
-            // This node can no longer publish, so any data that it moved would be garbage.
-            if export.role() != Role::ReadWrite {
-                return;
-            }
-            let tidied = Box::pin(volume.tidy(&sync.tidy)).await;
-            drop(turn);
-            match tidied {
-                Ok(tidied) => {
-                    export.causes.settle("map");
-                    count(&export, &tidied);
-                    // Repacked data is stored twice until it is published, so publish at once if more remains. With
-                    // only one pass per sync, heavy overwriting would grow the waste until each pass frees as much as
-                    // is overwritten.
-                    if !tidied.repacked.goes_on {
-                        if !tidied.uncovers && tidied.repacked.victims == 0 {
-                            return;
-                        }
-                        // A busy volume syncs again within this time. One that goes idle after trims or overwrites
-                        // needs a forced publish, or its dead data would stay in the store.
-                        export.world().sleep(2 * sync.delay).await;
-                        if !volume.has_edits() {
-                            return;
-                        }
-                    }
-                    if export.role() == Role::ReadWrite {
-                        export.orders.carry();
-                    }
-                }
-                Err(error) if export.causes.raise("map", export.world().now()) => {
-                    tracing::warn!(export = %export.name(), %error, "background maintenance of the stored volume failed; retrying after the next sync");
-                }
-                Err(_told) => {}
-            }
-        });
-    }
-
     /// After a detach, deletes the objects of unfinished maintenance and those that the detach left unreferenced.
     pub(super) fn discard(&self) {
         let Some(volume) = self.export.frames().volume() else {
@@ -288,31 +243,21 @@ impl<W: World> Member<W> {
         cut: &Cut<W>,
         plan: &SegmentPlan,
         turn: UploadPermit<'_>,
-        packing: SemaphorePermit<'_>,
+        packing: Option<SemaphorePermit<'_>>,
     ) -> Result<Uploaded, SyncError> {
         let volume = self.volume();
         let loan = volume.loan();
         let (frames, bytes) = self.read(cut, plan).await?;
-        let sealed =
-            Box::pin(volume.seal_when_idle(frames, loan, || self.context.urgency.is_raised()))
-                .await;
+        let sealed = Box::pin(volume.seal_when_idle(frames, loan, || {
+            packing.is_none() || self.context.urgency.is_raised()
+        }))
+        .await;
         drop(packing);
         let asked = self.context.world.now();
         let uploaded = Box::pin(volume.put(sealed)).await;
         let took = self.context.world.now().since(asked);
-        let uploaded = match uploaded {
-            Ok(uploaded) => uploaded,
-            Err(error) => {
-                turn.failed(took);
-                return Err(error.into());
-            }
-        };
-        // Skip small segments, whose low latency says nothing about congestion.
-        let blocks = self.context.config.sync.blocks_per_batch;
-        let full = SegmentLimits::from_blocks_per_batch(blocks).pages_max * PAGE_BYTES;
-        if bytes >= full / 2 {
-            turn.answered(took);
-        }
+        turn.finish(&uploaded, took);
+        let uploaded = uploaded?;
         self.export.count(|io| {
             io.uploaded_segments += 1;
             io.uploaded_bytes += uploaded.bytes();
@@ -351,12 +296,12 @@ impl<W: World> Member<W> {
         cut: &Cut<W>,
         group: &[FramePlan],
     ) -> Result<(Vec<PlainFrame>, u64), SyncError> {
-        let len = index(group.iter().map(data_bytes).sum());
+        let len = index(group.iter().map(FramePlan::data_bytes).sum());
         let mut buffer = vec![0; len];
         let mut spots = Vec::with_capacity(group.len());
         let mut from = 0;
         for frame in group {
-            let to = from + index(data_bytes(frame));
+            let to = from + index(frame.data_bytes());
             let into = &mut buffer[from..to];
             if from < to {
                 self.fill(cut, frame, into).await?;
@@ -411,21 +356,13 @@ fn groups(frames: &[FramePlan]) -> impl Iterator<Item = &[FramePlan]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
         let fitting = rest.iter().take_while(|frame| {
-            bytes += data_bytes(frame);
+            bytes += frame.data_bytes();
             bytes <= FRAME_PAGES_MAX * PAGE_BYTES
         });
         let (group, behind) = rest.split_at(fitting.count());
         rest = behind;
         (!group.is_empty()).then_some(group)
     })
-}
-
-/// A frame's uncompressed size in the segment. Zero frames take no space.
-fn data_bytes(frame: &FramePlan) -> u64 {
-    match frame.kind {
-        FrameKind::Zero => 0,
-        FrameKind::Whole | FrameKind::Completed => frame.pages.bytes(),
-    }
 }
 
 #[cfg(test)]

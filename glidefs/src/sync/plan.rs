@@ -37,11 +37,32 @@ pub struct SegmentPlan {
     pub frames: Vec<FramePlan>,
 }
 
+impl SegmentPlan {
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.frames.iter().map(FramePlan::data_bytes).sum()
+    }
+
+    /// Whether sealing takes enough CPU time and memory to be worth scheduling.
+    pub(crate) fn is_large(&self) -> bool {
+        self.data_bytes() > FRAME_PAGES_MAX * blockcache::PAGE_BYTES
+    }
+}
+
 /// One frame to be made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FramePlan {
     pub pages: PageRange,
     pub kind: FrameKind,
+}
+
+impl FramePlan {
+    /// The frame's uncompressed size in the segment. Zero frames take no space.
+    pub(crate) fn data_bytes(&self) -> u64 {
+        match self.kind {
+            FrameKind::Zero => 0,
+            FrameKind::Whole | FrameKind::Completed => self.pages.bytes(),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

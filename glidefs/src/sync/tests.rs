@@ -9,7 +9,6 @@ use world::Peer;
 use world::sim::{Crash, HostId, Sim, SimConfig, SimWorld};
 use world::sync::Semaphore;
 
-use super::attempt::PACKING_MAX;
 use super::*;
 use crate::export::Parts;
 use crate::export::clients::Sharing;
@@ -84,9 +83,16 @@ async fn context(world: &SimWorld) -> Rc<ShardContext<SimWorld>> {
             cache: cache.id(),
             host: "node".into(),
         },
-        uploads: UploadLimiter::new(config.sync.uploads_total_min, config.sync.uploads_total_max),
+        uploads: UploadLimiter::new(
+            config.sync.uploads_total_min,
+            config.sync.uploads_total_max,
+            3200 << 10,
+        ),
+        light_tidying: Semaphore::new(1),
+        reclaiming: Semaphore::new(1),
+        recoveries: Default::default(),
         start_sync: start,
-        packing: Semaphore::new(PACKING_MAX),
+        packing: Semaphore::new(4),
         cuts: Default::default(),
         tidying: Semaphore::new(1),
         turns: FetchScheduler::new(),

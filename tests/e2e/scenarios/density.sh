@@ -5,8 +5,8 @@
 . "$(dirname "$0")/faults.sh"
 COUNT=${1:?give the number of VMs}
 
-# for_each_fork ARGUMENT...: runs `blixard vm ARGUMENT... NAME`. GlideFS refuses more than 16 concurrent changes.
-for_each_fork() { seq -f 'fork-%g' $((COUNT - 2)) | xargs -P "${CLIENTS:-6}" -n 1 blixard vm "$@" >/dev/null; }
+# for_each_fork ARGUMENT...: runs `blixard vm ARGUMENT... NAME`.
+for_each_fork() { seq -f 'fork-%g' $((COUNT - 2)) | xargs -P "${CLIENTS:-40}" -n 1 blixard vm "$@" >/dev/null; }
 has_running() {
     json_matches "map(select(.phase == \"running\")) | length == $1" blixard --json vm list
     eventually prints "$1" pgrep -c -r R,S,D qemu-system

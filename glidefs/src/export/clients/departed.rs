@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use world::Peer;
 
 /// Beyond this limit the oldest entries are dropped, and those clients can reconnect unchecked.
-const LEFT_MAX: usize = 4096;
+const LEFT_MAX: usize = 16_384;
 
 /// Identifies a volume's content by its last write and the epoch that made or published it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use blockcache::Cache;
 use world::sync::Semaphore;
 use world::{Instant, StoreError, StoreErrorKind, World};
 
@@ -20,6 +21,7 @@ pub struct LazyBucket<W: World> {
     world: W,
     store: Metered<W>,
     config: BucketConfig,
+    cache: Option<Cache<W>>,
     bucket: RefCell<Option<Bucket<W>>>,
     /// One caller opens the bucket; the others wait for its result.
     opening: Semaphore,
@@ -94,6 +96,7 @@ impl<W: World> LazyBucket<W> {
             store: Metered::new(world.clone(), store),
             world,
             config,
+            cache: None,
             bucket: RefCell::default(),
             opening: Semaphore::new(1),
             locked_out: RefCell::default(),
@@ -102,6 +105,18 @@ impl<W: World> LazyBucket<W> {
             retry_at: Cell::default(),
             silent_at: Cell::default(),
         }
+    }
+
+    /// See [`Bucket::caching_metadata`].
+    pub(crate) fn caching_metadata(self, cache: &Cache<W>) -> Self {
+        Self {
+            cache: Some(cache.clone()),
+            ..self
+        }
+    }
+
+    pub(crate) fn throttled_until(&self) -> Instant {
+        self.store.throttled_until()
     }
 
     /// Store request metrics since startup.
@@ -151,7 +166,10 @@ impl<W: World> LazyBucket<W> {
                 .set(error.retry_after.map(|wait| self.world.now() + wait));
             *self.failed.borrow_mut() = Some(error.clone());
         }
-        let bucket = opened?;
+        let bucket = match &self.cache {
+            Some(cache) => opened?.caching_metadata(cache),
+            None => opened?,
+        };
         *self.bucket.borrow_mut() = Some(bucket.clone());
         Ok(bucket)
     }

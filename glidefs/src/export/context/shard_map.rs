@@ -65,6 +65,10 @@ impl ShardMap {
         all.remove(0)
     }
 
+    pub(crate) fn is_first(&self) -> bool {
+        self.own == 0
+    }
+
     /// Registers this shard's cache ID.
     pub(crate) fn introduce(&self, cache: Id) {
         self.board().caches[self.own] = Some(cache);

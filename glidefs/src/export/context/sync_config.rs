@@ -19,8 +19,9 @@ pub struct SyncConfig {
     pub cut_extents_max: usize,
     /// Maximum concurrent segment uploads per export.
     pub uploads_max: usize,
-    /// Bounds on concurrent uploads across exports; the limit adapts to store latency. The maximum matches
-    /// `uploads_max`, so a lone export can use every slot. 16 segments of 3.2 MB allow 500 MB/s at 100 ms latency.
+    /// Bounds on the upload budget of all exports, in full segments. Smaller segments take a part of one, and the budget
+    /// adapts to the uplink. 16 segments of 3.2 MB allow 500 MB/s at 100 ms latency. Compression and maintenance
+    /// concurrency grow with these bounds.
     pub uploads_total_min: usize,
     pub uploads_total_max: usize,
     /// When to reclaim space in the store.

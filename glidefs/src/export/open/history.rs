@@ -62,9 +62,9 @@ impl<W: World> ShardContext<W> {
     /// Ends the local epoch of a purged volume, and of any other volume with the same name. A start during an outage
     /// finds volumes by name and must not resume either.
     pub(crate) async fn retire_namesakes(&self, root: &RootView) -> Result<(), ConnectError> {
-        let known = self.cache.volumes().into_iter();
+        let known = self.cache.volumes_named(&root.name).into_iter();
         let is_purged = root.state == VolumeState::Deleted;
-        let held = known.filter(|local| local.name == root.name && local.attached);
+        let held = known.filter(|local| local.attached);
         for old in held.filter(|local| local.id != root.volume || is_purged) {
             let Some(held) = self.cache.volume(old.id) else {
                 continue;

@@ -28,6 +28,7 @@ use world::sync::oneshot;
 
 use super::warm_up::half_of_room;
 use crate::export::context::ShardContext;
+use crate::export::context::upload_limiter::Priority;
 use crate::export::read::frames::{Piece, index, place};
 use crate::export::read::parent_log;
 use crate::export::{Export, Role, apply_patches};
@@ -355,7 +356,7 @@ async fn laid_out<W: World>(
     }
     let _urgent = context.urgency.watch(|| true);
     // As for segments, these permits bound the memory of pending uploads.
-    let _turn = context.uploads.turn().await;
+    let _turn = context.uploads.acquire(bytes, Priority::Awaited).await;
     let packing = context.packing.acquire().await.expect("never closed");
     let boot = packed(context, export, volume, &layout).await?;
     // After a long run, the cache may hold less of the working set than the old object does.

@@ -156,7 +156,7 @@ impl<W: World> Base<W> {
         wanted: &[PageRange],
         whole: PageRange,
         out: &mut [u8],
-    ) -> Result<(), ReadError> {
+    ) -> Result<u64, ReadError> {
         let below = self.below.borrow().clone();
         let parent = match below {
             Below::Unknown => return Err(ReadError::NotYet),
@@ -185,7 +185,7 @@ impl<W: World> Base<W> {
         wanted: &[PageRange],
         whole: PageRange,
         out: &mut [u8],
-    ) -> Result<(), ReadError> {
+    ) -> Result<u64, ReadError> {
         let cut = self.cut(parent).await?.ok_or(ReadError::NotYet)?;
         let mut missing = Vec::new();
         for pages in wanted {
@@ -195,12 +195,12 @@ impl<W: World> Base<W> {
         // The store may take minutes, and the cut prevents reuse of log space.
         drop(cut);
         if missing.is_empty() {
-            return Ok(());
+            return Ok(0);
         }
         let absent: Vec<PageRange> = missing.iter().map(|it| it.pages).collect();
-        Box::pin(parent.frames().read(&absent, whole, out)).await?;
+        let fetched_pages = Box::pin(parent.frames().read(&absent, whole, out)).await?;
         apply_patches(&missing, whole, out);
-        Ok(())
+        Ok(fetched_pages)
     }
 }
 

@@ -88,6 +88,8 @@ struct Joined {
     changed: Notify,
     /// A reader has reached the end of the frame.
     is_read: Cell<bool>,
+    /// The pages that readers took from here, which the cache cannot count itself.
+    reads: RefCell<Vec<Range<u32>>>,
 }
 
 /// Adjacent frames fetched by one request, in object order.
@@ -160,8 +162,14 @@ pub(crate) fn is_temporary(error: &VolumeError) -> bool {
 
 impl<W: World> Frames<W> {
     pub(crate) fn new(parts: &crate::export::Parts<W>) -> Rc<Self> {
+        let id = parts
+            .local
+            .as_ref()
+            .map(blockcache::CacheVolume::id)
+            .or_else(|| Some(parts.volume.as_ref()?.root().volume));
+        let cache = parts.cache.for_volume(id.unwrap_or_default());
         if let Some(volume) = &parts.volume {
-            volume.keep_frames_in(&parts.cache);
+            volume.keep_frames_in(&cache);
         }
         let is_resumed = parts.role == crate::export::Role::ReadWrite
             && parts.volume.is_none()
@@ -174,7 +182,7 @@ impl<W: World> Frames<W> {
         Rc::new(Self {
             world: parts.world.clone(),
             offline: RefCell::new(resumed.map(|it| Rc::new(OfflineReader::new(it)))),
-            cache: parts.cache.clone(),
+            cache,
             volume: RefCell::new(parts.volume.clone()),
             base: RefCell::new(parts.base.clone()),
             joined: RefCell::default(),
@@ -228,7 +236,7 @@ impl<W: World> Frames<W> {
     }
 
     /// Reads `wanted` through the published map into `out`, which covers `whole`. The ranges must be sorted and within
-    /// `whole`. Starts all fetches before awaiting any.
+    /// `whole`. Starts all fetches before awaiting any. Returns the number of pages that the cache lacked.
     ///
     /// If the map changes and a segment is garbage collected before the fetch, the lookup is repeated.
     pub(crate) async fn read(
@@ -236,7 +244,7 @@ impl<W: World> Frames<W> {
         wanted: &[PageRange],
         whole: PageRange,
         out: &mut [u8],
-    ) -> Result<(), ReadError> {
+    ) -> Result<u64, ReadError> {
         assert_eq!(out.len(), index(whole.bytes()), "buffer of {whole}");
         while let Some(base) = self.base() {
             let version = base.version();
@@ -252,7 +260,7 @@ impl<W: World> Frames<W> {
                 .await
                 .is_some()
         {
-            return Ok(());
+            return Ok(0);
         }
         let volume = self.volume().ok_or(ReadError::NotYet)?;
         self.read_of(&volume, wanted, whole, out).await
@@ -265,7 +273,7 @@ impl<W: World> Frames<W> {
         wanted: &[PageRange],
         whole: PageRange,
         out: &mut [u8],
-    ) -> Result<(), ReadError> {
+    ) -> Result<u64, ReadError> {
         // `volume` may be a parent, which needs this too.
         volume.keep_frames_in(&self.cache);
         let mut looks = 1;
@@ -288,7 +296,7 @@ impl<W: World> Frames<W> {
         wanted: &[PageRange],
         whole: PageRange,
         out: &mut [u8],
-    ) -> Result<(), ReadError> {
+    ) -> Result<u64, ReadError> {
         let (mut pieces, mut steps, world) = (Vec::new(), Steps::of(out.len()), &self.world);
         let found = volume.lookup_among(wanted).await;
         for (run, source) in found.inspect_err(|error| self.note(Some(error)))? {
@@ -324,6 +332,7 @@ impl<W: World> Frames<W> {
         // Fetch the pieces that turn out to be damaged or evicted.
         let lost = self.cache.all_filled(kept, out).await.into_iter();
         waiting.extend(self.join(volume, lost.map(|at| pieces[at].clone()).collect()));
+        let fetched_pages = waiting.iter().map(|(piece, _)| piece.run.pages()).sum();
         for (piece, fetch) in waiting {
             let part = &mut out[place(whole, piece.run)];
             steps.before(world, part.len()).await;
@@ -333,7 +342,7 @@ impl<W: World> Frames<W> {
                 fetch.changed.notify_waiters();
             }
         }
-        Ok(())
+        Ok(fetched_pages)
     }
 
     /// Loads the map for `pages` in the background, unless such a lookup is already running.
@@ -472,6 +481,7 @@ impl<W: World> Frames<W> {
         self.begin(volume, &in_place(new.cloned().collect()));
         let joined = pieces.into_iter().map(|piece| {
             let fetch = self.joined(&piece.frame).expect("begun right now");
+            fetch.reads.borrow_mut().push(piece.pages());
             (piece, fetch)
         });
         joined.collect()
@@ -626,6 +636,13 @@ impl<W: World> Frames<W> {
 
     /// Unregisters these fetches. A failed one was removed earlier, and its key may now belong to a retry.
     fn forget(&self, span: &[(FrameRef, Rc<Joined>)]) {
+        for (frame, fetch) in span {
+            fetch
+                .reads
+                .take()
+                .iter()
+                .for_each(|pages| self.cache.note_read(key(frame), pages));
+        }
         for mut fetches in [&self.joined, &self.flights.0].map(RefCell::borrow_mut) {
             for (frame, fetch) in span {
                 let key = key(frame);

@@ -22,7 +22,16 @@ use crate::export::meter::Meter;
 use crate::export::prefetch::warm_up::half_of_room;
 
 /// Concurrent requests per piece. Sequentially written data needs one or two.
-const READS_MAX: usize = 4;
+const READS_MAX: usize = 16;
+
+/// A piece that needs more requests than this was written at random.
+const FRAGMENTED_REQUESTS: usize = 8;
+
+/// The requests for such a piece grow to this size with frames that the reader needs later. They take hardly longer.
+const REQUEST_BYTES: u64 = 256 << 10;
+
+/// Those frames are at most this many lengths of the piece ahead, and at most `MAP_AHEAD_PAGES`.
+const EXTENSION_PIECES: u64 = 64;
 /// Pause after cache pressure or a store failure.
 const REST: Duration = Duration::from_millis(500);
 /// How far past a piece the map is prefetched when the window is large.
@@ -97,7 +106,7 @@ impl<W: World> ReadAhead<W> {
             };
             let ahead = Rc::clone(self);
             self.world.spawn(async move {
-                let brought = ahead.bring(&volume, pages);
+                let brought = ahead.bring(&volume, pages, end);
                 let looked = look_far(&volume, pages, end);
                 let (brought, ()) = futures_util::join!(Box::pin(brought), Box::pin(looked));
                 if !brought {
@@ -122,7 +131,7 @@ impl<W: World> ReadAhead<W> {
     }
 
     /// Fetches the pages that are not in the log, fill cache or boot object. Returns false if the store failed.
-    async fn bring(&self, volume: &Volume<W>, pages: PageRange) -> bool {
+    async fn bring(&self, volume: &Volume<W>, pages: PageRange, end: u64) -> bool {
         let Ok(lacking) = self.lacking(volume, pages).await else {
             return false;
         };
@@ -132,7 +141,22 @@ impl<W: World> ReadAhead<W> {
             rest = next;
             (!near.is_empty()).then(|| near.to_vec())
         });
-        let fetches = spans.map(|near| self.frames.bring(volume, near));
+        let mut spans = Vec::from_iter(spans);
+        if spans.len() > FRAGMENTED_REQUESTS && pages.end.0 < end {
+            let ahead = (pages.pages() * EXTENSION_PIECES)
+                .min(MAP_AHEAD_PAGES)
+                .min(self.window_max());
+            let later = Box::pin(self.lacking(
+                volume,
+                PageRange::new(pages.end.0, (pages.end.0 + ahead.max(1)).min(end)),
+            ))
+            .await
+            .unwrap_or_default();
+            spans.iter_mut().for_each(|span| extend(span, &later));
+        }
+        let fetches = spans
+            .into_iter()
+            .map(|near| self.frames.bring(volume, near));
         let fetches = futures_util::stream::iter(fetches).buffer_unordered(READS_MAX);
         let bytes: Option<Vec<u64>> = fetches.collect::<Vec<_>>().await.into_iter().collect();
         let brought_bytes: u64 = bytes.iter().flatten().sum();
@@ -166,4 +190,21 @@ async fn look_far<W: World>(volume: &Volume<W>, piece: PageRange, end: u64) {
         // Best effort: a later read reports any error.
         drop(volume.lookup(PageRange::new(far, far + 1)).await);
     }
+}
+
+/// Adds the frames that follow a request's last one in its segment. `later` is sorted by segment and offset.
+fn extend(span: &mut Vec<FrameRef>, later: &[FrameRef]) {
+    let (Some(first), Some(last)) = (span.first(), span.last()) else {
+        return;
+    };
+    let (segment, end_max) = (last.segment, first.bytes.start + REQUEST_BYTES);
+    let next = &later
+        [later.partition_point(|it| (it.segment, it.bytes.start) < (segment, last.bytes.end))..];
+    span.extend(
+        next.iter()
+            .take_while(|it| it.segment == segment && it.bytes.end <= end_max)
+            .cloned(),
+    );
+    // A corrupt map may list one frame at two offsets.
+    *span = in_place(std::mem::take(span));
 }

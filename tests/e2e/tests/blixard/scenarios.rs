@@ -465,6 +465,13 @@ fn earlier_configs_and_host_limits_are_handled() -> Result<()> {
     run("hosts", &[])
 }
 
+#[tier(standard)]
+#[requires(cluster, "nbdinfo")]
+#[test]
+fn a_new_server_is_protected_serves_bursts_and_repairs_volumes() -> Result<()> {
+    run("busy-server", &[])
+}
+
 #[tier(full, glidefs)]
 #[requires(cluster, "radosgw", "target/stores")]
 #[test]

@@ -5,10 +5,18 @@
 mod cut_budget;
 #[path = "shard/gc_run.rs"]
 mod gc_run;
+#[path = "shard/many_exports.rs"]
+mod many_exports;
 #[path = "driver/node.rs"]
 mod node;
 #[path = "shard/orders.rs"]
 mod orders;
+#[path = "shard/shared_cache.rs"]
+mod shared_cache;
+#[path = "shard/sleeping_space.rs"]
+mod sleeping_space;
+#[path = "shard/small_damage.rs"]
+mod small_damage;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -4179,6 +4187,7 @@ fn an_export_that_was_purged_elsewhere_is_dropped_here() {
         // Until the log says so too.
         write(&device, 1, 2).await;
         a.drain("vm").await;
+        sim.sleep(Duration::from_secs(1)).await;
         device.flush().await.expect("flushed");
         sim.set_store_outage(Some(host), true);
         a.kill();

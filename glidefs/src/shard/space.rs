@@ -1,0 +1,147 @@
+//! Reports what keeps a volume's space, and reclaims that of the volumes that no node has open.
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use glidefs_volume::{Deletes, MaintenanceReport, Volume, VolumeError, VolumeState};
+use world::World;
+
+use super::answer::{Answer, no_export, refusal, volume_failure};
+use super::gc::EXPORTS_MAX;
+use crate::control::{CollectedDocument, HolderDocument, SpaceDocument};
+use crate::export::Role;
+use crate::export::context::ShardContext;
+use crate::export::registry::{Registry, check_name};
+use crate::sync::maintenance::{find_garbage, reclaim_detached};
+
+pub(super) async fn report<W: World>(registry: &Registry<W>, name: &str) -> Answer<SpaceDocument> {
+    check_name(name).map_err(refusal)?;
+    match Box::pin(measure(registry, name)).await {
+        Ok(Some(space)) => Ok(space),
+        Ok(None) => Err(no_export(name)),
+        Err(error) => Err(volume_failure(&error)),
+    }
+}
+
+async fn measure<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+) -> Result<Option<SpaceDocument>, VolumeError> {
+    let Some(volume) = current(registry, name).await? else {
+        return Ok(None);
+    };
+    let space = Box::pin(volume.space()).await?;
+    let old_bytes = space.shared_bytes
+        + space.unheld_bytes
+        + space
+            .snapshots
+            .values()
+            .chain(space.forks.values())
+            .sum::<u64>();
+    let forks = stream::iter(space.forks).map(async |(name, held_bytes)| {
+        let own_bytes = match current(registry, &name).await? {
+            Some(fork) => fork.stored_bytes().await?,
+            None => 0,
+        };
+        Ok::<_, VolumeError>(HolderDocument {
+            name,
+            held_bytes,
+            own_bytes,
+        })
+    });
+    Ok(Some(SpaceDocument {
+        name: name.to_owned(),
+        stored_bytes: space.stored_bytes,
+        current_bytes: space.stored_bytes.saturating_sub(old_bytes),
+        shared_bytes: space.shared_bytes,
+        garbage_bytes: space.unheld_bytes,
+        snapshots: space
+            .snapshots
+            .into_iter()
+            .map(|(name, held_bytes)| HolderDocument {
+                name,
+                held_bytes,
+                own_bytes: 0,
+            })
+            .collect(),
+        forks: forks.buffered(EXPORTS_MAX).try_collect().await?,
+    }))
+}
+
+/// `None` if the volume does not exist.
+async fn current<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+) -> Result<Option<Volume<W>>, VolumeError> {
+    if let Some(volume) = registry.owned_volume(name) {
+        return Ok(Some(volume));
+    }
+    let bucket = registry.context().lazy_bucket.bucket().await?;
+    match Box::pin(bucket.open_volume(name)).await {
+        Err(VolumeError::Vanished { .. }) => Ok(None),
+        volume => Ok(Some(volume?).filter(|it| it.root().state != VolumeState::Deleted)),
+    }
+}
+
+/// Visits all volumes in the store as part of `operation`. Continues after a failure, and returns the last one.
+pub(super) async fn reclaim_all<W: World>(
+    registry: &Registry<W>,
+    operation: &str,
+    deletes: Deletes,
+) -> Result<(), String> {
+    let context = registry.context();
+    let names = Box::pin(async { context.lazy_bucket.bucket().await?.names().await }).await;
+    let mut names = names.map_err(|error| format!("cannot list the detached volumes: {error}"))?;
+    names.retain(|name| {
+        registry
+            .get(name)
+            .is_none_or(|it| it.role() != Role::ReadWrite)
+    });
+    context.operations.extend(operation, names.len() as u64);
+    let runs = stream::iter(names)
+        .map(async |name| (Box::pin(reclaim(context, &name, deletes)).await, name));
+    let (mut runs, mut result) = (runs.buffer_unordered(EXPORTS_MAX), Ok(()));
+    while let Some((outcome, name)) = runs.next().await {
+        context.operations.at(operation, &name);
+        match outcome {
+            Ok(Some(collected)) => context.operations.collected(operation, collected),
+            Ok(None) => context.operations.passed(operation),
+            Err(error) => {
+                tracing::warn!(export = name, %error, "cannot collect a detached volume");
+                result = Err(format!(
+                    "`{name}`: {error}; the server's log names any other failed volumes"
+                ));
+            }
+        }
+    }
+    result
+}
+
+async fn reclaim<W: World>(
+    context: &ShardContext<W>,
+    name: &str,
+    deletes: Deletes,
+) -> Result<Option<CollectedDocument>, VolumeError> {
+    let outcome = match deletes {
+        Deletes::Really => Box::pin(reclaim_detached(context, name)).await?,
+        Deletes::Not => Box::pin(find_garbage(context, name))
+            .await?
+            .map(|(members, bytes)| {
+                let mut estimate = MaintenanceReport::default();
+                estimate.collected.deleted_bytes = bytes;
+                (members, estimate)
+            }),
+    };
+    Ok(outcome.map(|(members, report)| {
+        let totals = members.asked().totals();
+        CollectedDocument {
+            export: name.to_owned(),
+            repacked_bytes: report.repacked.moved_bytes,
+            deleted_objects: report.collected.deleted_objects,
+            deleted_bytes: report.collected.deleted_bytes,
+            stored_bytes: totals.named_bytes + totals.dead_bytes,
+            live_bytes: totals.live_bytes,
+            note: (deletes == Deletes::Not)
+                .then(|| "the volume is detached, so this is an estimate".to_owned()),
+            ..CollectedDocument::default()
+        }
+    }))
+}
