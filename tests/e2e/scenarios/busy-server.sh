@@ -17,7 +17,7 @@ stop_server
 step 'a server without a token warns, and refuses a rebound name'
 start_store
 curl -fsS -X POST 'http://127.0.0.1:9000/test-control/faults?one_write_per_second=1'
-configure
+configure ''
 glidefs check 2>&1 | grep 'the API has no token'
 start_server
 grep 'the API has no token' "$LOG"
@@ -38,7 +38,7 @@ prints 200 burst DELETE '?purge=true' ''
 step 'a repair reports the lost sync and keeps the rest'
 stop_server
 rm -r cache
-STORE='' AWS='' configure
+STORE='' AWS='' configure ''
 start_server
 glidefs export create db 1
 for size in MIB 4096; do

@@ -34,8 +34,10 @@ pub(super) fn create_folder(folder: &Path) -> Result<(), Errno> {
         Err(Errno::NOENT) if folder_of(folder) != folder => {
             create_folder(folder_of(folder))?;
             // Retry only once: under a dangling symlink or in /proc, `mkdir` always fails with `ENOENT`.
-            rustix::fs::mkdir(folder, mode)?;
-            persist_folder(folder_of(folder))
+            match rustix::fs::mkdir(folder, mode) {
+                Ok(()) | Err(Errno::EXIST) => persist_folder(folder_of(folder)),
+                Err(errno) => Err(errno),
+            }
         }
         Err(errno) => Err(errno),
     }

@@ -18,6 +18,17 @@ fn staged_count(files: &Files) -> usize {
 }
 
 #[test]
+fn several_shards_create_the_store_at_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let root = folder.path().join("a/b/c/store");
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| Files::open(&root).map(drop).unwrap());
+        }
+    });
+}
+
+#[test]
 fn no_update_is_lost_between_processes() {
     const WRITERS: u32 = 4;
     const UPDATES: u32 = 8;
