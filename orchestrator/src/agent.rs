@@ -658,7 +658,10 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let generation = self.cluster.known().look(|state| {
             let vm = state.vms.get(name)?;
             let is_news = match &found {
-                Found::Failed { why } => vm.why.as_ref() != Some(why),
+                // A VM that is starting may still carry the same message from the previous node.
+                Found::Failed { why } => {
+                    vm.why.as_ref() != Some(why) || vm.phase == Phase::Starting
+                }
                 _ => true,
             };
             // The VM may have left this node in the meantime.
