@@ -144,11 +144,12 @@ check_tailnet() {
 check_revocation() {
     local team
     for team in shop lab; do
-        { inside "$team" web 'echo open; sleep 600' || echo failed; } >"$team.session" &
+        { inside "$team" web 'echo open; sleep 600' 2>"$team.error" || echo failed; } >"$team.session" &
         eventually grep open "$team.session"
     done
     blixard token revoke lab
     PATIENCE=15 eventually grep failed lab.session
+    grep 'lost the connection' lab.error
     prints open cat shop.session
 }
 
