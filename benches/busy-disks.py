@@ -95,6 +95,11 @@ async def chains() -> None:
         else:
             await fork(parent.name, f"chain{depth}")
             await parent.detach()
+    SERVER.process.terminate()
+    await SERVER.exit_code()
+    SERVER.start()
+    await retry(lambda: http("GET", "/healthz"))
+    await trace("fork_8_after_restart", fork("chain7", "leaf8"))
 
 
 async def trace(name: str, operation: Awaitable[object]) -> None:

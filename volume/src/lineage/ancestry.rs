@@ -108,7 +108,7 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Returns a root of the parent that was read after all the volumes that it needs were pinned.
+    /// Returns a root of the parent that was read after the parent was pinned, once all the volumes that it needs are pinned.
     ///
     /// The parent's pin comes first, because only its collector can abort a fork that crashed.
     pub(super) async fn pin_lineage(
@@ -139,8 +139,22 @@ impl<W: World> Bucket<W> {
         if !self.parents().learn(fork, &first.root)?.has_ancestors && !hint.has_ancestors {
             return Ok(first);
         }
-        let found = Box::pin(self.pin_ancestors(fork, &first.root, &cuts)).await;
-        let again = self.forkable(fork).await?;
+        let (pinning, reading) = (
+            Box::pin(self.pin_ancestors(fork, &first.root, &cuts)),
+            Box::pin(self.forkable(fork)),
+        );
+        // A parent keeps the ancestors that its map references for as long as it has the pin of an unfinished fork. It may
+        // already have decided to drop any other.
+        let (found, again) = match fork.needs(&first.root).all(|it| it.unnamed_from.is_none()) {
+            true => futures_util::future::join(pinning, reading).await,
+            false => (pinning.await, reading.await),
+        };
+        let again = again?;
+        let is_flattening = |it: &Stored| fork.needs(&it.root).any(|it| it.unnamed_from.is_some());
+        let again = match is_flattening(&again) && !is_flattening(&first) {
+            true => self.forkable(fork).await?,
+            false => again,
+        };
         let [pinned, needed] =
             [&first, &again].map(|it| Vec::from_iter(fork.needs(&it.root).map(|it| it.volume)));
         let is_known =

@@ -3,12 +3,12 @@
 //! ```text
 //! pin the parent -> read the parent's root -> create the child's root
 //!                       │ if its map references ancestors
-//!                       └-> pin each, then reread the parent's root
+//!                       └-> pin each, and reread the parent's root
 //! ```
 //!
 //! With this order, the parent's collector either sees the pin or deletes only objects that the root read here no
 //! longer references. A fork of a fork rereads the root, because the parent may have been deleted or flattened before
-//! its ancestors were pinned. See `docs/internals/model.md`: `pin-after-root`, `pin-only-child`, `trusts-first-look`.
+//! it was pinned. See `docs/internals/model.md`: `pin-after-root`, `pin-only-child`, `trusts-first-look`.
 
 use std::cell::Cell;
 

@@ -27,15 +27,18 @@ pub enum ForkStep {
 impl Scene {
     pub(super) fn fork_may(&self, state: &State, fork: usize) -> Vec<ForkStep> {
         let mut steps = Vec::new();
-        let after_root = self.mistake == Some(Mistake::PinAfterRoot);
+
         match state.forkers[fork] {
             Forker::Idle => {
                 let sources = self.forks[fork].iter().copied();
                 steps.extend(sources.map(ForkStep::Begin));
             }
-            Forker::Looked { .. } => steps.push(ForkStep::Pin),
+            // The two requests are concurrent.
+            Forker::Looked { .. } => steps.extend([ForkStep::Pin, ForkStep::Read]),
             Forker::Pinned { .. } => steps.push(ForkStep::Read),
-            Forker::Read { is_pinned, .. } if after_root && !is_pinned => steps.push(ForkStep::Pin),
+            Forker::Read {
+                is_pinned: false, ..
+            } => steps.push(ForkStep::Pin),
             Forker::Read { .. } => steps.push(ForkStep::Create),
             Forker::Ended => (),
         }
@@ -44,7 +47,19 @@ impl Scene {
             steps.push(ForkStep::Die { lands: false });
             steps.push(ForkStep::Die { lands: true });
         }
-        let pinned = state.pins[fork].is_some();
+        // A fork keeps its own pin while a fork of it is unfinished.
+        let is_being_forked = fork == 0
+            && state.forkers.iter().any(|it| {
+                matches!(
+                    it,
+                    Forker::Read {
+                        of: Source::Fork,
+                        is_pinned: false,
+                        ..
+                    }
+                )
+            });
+        let pinned = state.pins[fork].is_some() && !is_being_forked;
         match state.children[fork] {
             // Cleanup cannot know whether the forking process is dead.
             Child::Absent if pinned && self.has(Actor::DyingForkers) => steps.push(ForkStep::Burn),
@@ -66,6 +81,9 @@ impl Scene {
         match step {
             ForkStep::Begin(of) => self.begins(next, fork, of),
             ForkStep::Pin => pins(next, fork),
+            ForkStep::Read if matches!(next.forkers[fork], Forker::Looked { .. }) => {
+                next.forkers[fork] = read(source(next, Source::Fork), Source::Fork, false);
+            }
             ForkStep::Read => {
                 let Forker::Pinned { of, from } = next.forkers[fork] else {
                     return;
@@ -82,7 +100,12 @@ impl Scene {
             }
             ForkStep::Die { lands } => {
                 let late = match next.forkers[fork] {
-                    Forker::Looked { from } => Some(Late::Pin(fork, Pin::Cut(from.cut))),
+                    Forker::Looked { from }
+                    | Forker::Read {
+                        from,
+                        of: Source::Fork,
+                        is_pinned: false,
+                    } => Some(Late::Pin(fork, Pin::Cut(from.cut))),
                     Forker::Read { from, .. } => Some(Late::Create(fork, from)),
                     Forker::Pinned { .. } | Forker::Idle | Forker::Ended => None,
                 };
@@ -136,7 +159,11 @@ fn pins(next: &mut State, fork: usize) {
             next.forkers[fork] = Forker::Pinned { of, from };
         }
         Forker::Read { of, from, .. } => {
-            next.pins[fork] = Some(Pin::ByChild);
+            next.pins[fork] = Some(if of == Source::Fork {
+                Pin::Cut(from.cut)
+            } else {
+                Pin::ByChild
+            });
             next.forkers[fork] = read(Some(from), of, true);
         }
         Forker::Idle | Forker::Pinned { .. } | Forker::Ended => (),

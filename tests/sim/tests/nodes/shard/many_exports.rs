@@ -141,6 +141,9 @@ fn a_fork_takes_four_round_trips_at_any_depth() {
         }
         let mut fastest = Duration::MAX;
         for name in names().take(10) {
+            // This node has never seen the parent.
+            let node = start(&sim, &name).await;
+            node.put(&format!("first-{name}"), 1.0).await.unwrap();
             fastest = fastest.min(duration(&node, node.fork("depth7", &name)).await);
         }
         assert!(fastest < Duration::from_millis(440), "{fastest:?}");
