@@ -66,10 +66,11 @@ impl World for TestWorld {
     }
 
     async fn sleep_until(&self, deadline: Instant) {
+        // A timer that loses its race against a request must not move the clock.
+        yield_now().await;
         self.0
             .nanos
             .set(self.0.nanos.get().max(deadline.as_nanos()));
-        yield_now().await;
     }
 
     fn fill_random(&self, bytes: &mut [u8]) {

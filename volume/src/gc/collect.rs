@@ -16,7 +16,6 @@ use futures_util::{StreamExt, TryStreamExt};
 use world::{Instant, World};
 
 use super::ledger::{Dead, Ledger, ObjectId, Totals};
-use super::ledger_store::{known, load};
 use super::maintenance::MaintenanceConfig;
 use crate::format::name::object_key;
 use crate::format::root::Root;
@@ -135,14 +134,13 @@ impl<W: World> Volume<W> {
             }
             self.reader(&state)
         };
-        for (at, chunk) in ledger.chunks.iter().enumerate() {
-            if chunk.totals.dead_objects > 0 {
-                // Objects listed in a lost chunk are never collected.
-                let table = known(load(&reader, chunk, ledger.next(at)).await)?;
-                let table = table.unwrap_or_default();
-                self.collect_from(left(&table.dead), &cuts, deletes, &mut collected)
-                    .await?;
-            }
+        // Objects listed in a lost chunk are never collected.
+        let mut tables = Box::pin(super::ledger_store::tables(&reader, &ledger, |it| {
+            it.dead_objects > 0
+        }));
+        while let Some(table) = tables.try_next().await? {
+            self.collect_from(left(&table.dead), &cuts, deletes, &mut collected)
+                .await?;
         }
         if deletes == Deletes::Really && collected.blocked_by.is_none() {
             self.end_round(&root, dead, &collected);

@@ -14,6 +14,9 @@ use crate::format::root::{Root, State};
 use crate::map::compact::hides_too_much;
 use crate::{Hold, MaintenanceConfig, Members, Publish, Totals, Volume, VolumeError};
 
+/// Maintenance uploads between its publishes, so a change of the root rarely loses to it twice.
+const RACES_MAX: u32 = 32;
+
 impl<W: World> Volume<W> {
     /// Whether the totals in memory leave open that [`Self::reclaimable_bytes`] finds anything.
     pub fn may_have_garbage(&self, config: &MaintenanceConfig) -> bool {
@@ -77,4 +80,19 @@ pub(crate) fn is_maintained(base: &Root, now: &Root) -> bool {
         && version(base) == version(now)
         && base.snapshots == now.snapshots
         && base.group == now.group
+}
+
+/// Repeats a change of the root while it returns `None`, which means that it lost only to maintenance.
+pub(crate) async fn despite_maintenance<T>(
+    name: &str,
+    attempt: impl AsyncFn() -> Result<Option<T>, VolumeError>,
+) -> Result<T, VolumeError> {
+    for _ in 0..RACES_MAX {
+        if let Some(done) = Box::pin(attempt()).await? {
+            return Ok(done);
+        }
+    }
+    Err(VolumeError::Invalid(format!(
+        "garbage collection keeps changing `{name}`: try again"
+    )))
 }

@@ -173,8 +173,8 @@ pub(crate) async fn load_all<W: World>(
     ledger: &Ledger,
 ) -> Result<Table, VolumeError> {
     let mut all = ledger.recent.clone();
-    for (at, chunk) in ledger.chunks.iter().enumerate() {
-        let table = load(reader, chunk, ledger.next(at)).await?;
+    let mut tables = Box::pin(load_chunks(reader, ledger, |_| true));
+    while let Some(table) = tables.next().await.transpose()? {
         all.live.extend(table.live);
         all.dead.extend(table.dead);
     }
@@ -264,6 +264,15 @@ pub(crate) fn tables<'a, W: World>(
     ledger: &'a Ledger,
     wanted: fn(&crate::Totals) -> bool,
 ) -> impl futures_util::Stream<Item = Result<Table, VolumeError>> + 'a {
+    load_chunks(reader, ledger, wanted).map(|table| Ok(known(table)?.unwrap_or_default()))
+}
+
+/// Reads in batches, so that no request is left unpolled while the caller works on a table.
+pub(crate) fn load_chunks<'a, W: World>(
+    reader: &'a Reader<W>,
+    ledger: &'a Ledger,
+    wanted: fn(&crate::Totals) -> bool,
+) -> impl futures_util::Stream<Item = Result<Table, VolumeError>> + 'a {
     const READS_MAX: usize = 8;
     let chunks = ledger
         .chunks
@@ -271,10 +280,10 @@ pub(crate) fn tables<'a, W: World>(
         .enumerate()
         .filter(move |(_, it)| wanted(&it.totals));
     futures_util::stream::iter(chunks)
-        .map(move |(at, chunk)| async move {
-            Ok(known(load(reader, chunk, ledger.next(at)).await)?.unwrap_or_default())
-        })
-        .buffered(READS_MAX)
+        .map(move |(at, chunk)| load(reader, chunk, ledger.next(at)))
+        .chunks(READS_MAX)
+        .then(futures_util::future::join_all)
+        .flat_map(futures_util::stream::iter)
 }
 
 /// All readable entries of a ledger.

@@ -24,6 +24,7 @@ use crate::VolumeError;
 use crate::format::name::VolumeName;
 use crate::format::pin::Pin;
 use crate::format::root::{Home, Root, State, Stored};
+use crate::gc::detached::despite_maintenance;
 use crate::lineage::pins::{Cleans, Held, PinCache};
 use crate::lineage::restore::{in_use, outrun};
 use crate::store::bucket::{Bucket, exists, vanished};
@@ -53,6 +54,10 @@ impl<W: World> Bucket<W> {
     /// aborts a group fork that never finished forming.
     pub async fn entomb(&self, name: &str, volume: Id) -> Result<(), VolumeError> {
         self.parents().forget(name);
+        despite_maintenance(name, async || self.try_entomb(name, volume).await).await
+    }
+
+    async fn try_entomb(&self, name: &str, volume: Id) -> Result<Option<()>, VolumeError> {
         let name = VolumeName::parse(name)?;
         let base = self.read_root(&name).await?;
         let base = base.ok_or_else(|| vanished(&name))?;
@@ -67,18 +72,16 @@ impl<W: World> Bucket<W> {
             )));
         }
         match base.root.state {
-            State::Deleted => return Ok(()),
+            State::Deleted => return Ok(Some(())),
             State::Detached | State::Pending => {}
             State::Open | State::Suspended => return Err(in_use(&base.root)),
         }
         let root = self.tombstone(&base.root);
         match self.swap(&name, &base, root).await? {
-            Swapped::Landed(_) => Ok(()),
+            Swapped::Landed(_) => Ok(Some(())),
             Swapped::Lost(now) if now.root.volume != volume.0 => Err(another(&name)),
-            Swapped::Lost(now) if now.root.state == State::Deleted => Ok(()),
-            Swapped::Lost(now) if is_maintained(&base.root, &now.root) => {
-                Box::pin(self.entomb(name.as_str(), volume)).await
-            }
+            Swapped::Lost(now) if now.root.state == State::Deleted => Ok(Some(())),
+            Swapped::Lost(now) if is_maintained(&base.root, &now.root) => Ok(None),
             Swapped::Lost(now) => Err(outrun(&now.root)),
         }
     }
@@ -266,10 +269,10 @@ impl<W: World> Bucket<W> {
             over: None,
             reader: None,
         };
-        for named in &root.volumes[1..] {
-            retry::delete(self.world(), self.store(), &pin.key(&named.name)).await?;
-        }
-        Ok(())
+        let deleted = futures_util::stream::iter(&root.volumes[1..]).map(async |named| {
+            retry::delete(self.world(), self.store(), &pin.key(&named.name)).await
+        });
+        Ok(deleted.buffer_unordered(DELETES_MAX).try_collect().await?)
     }
 
     /// The successor of `root`, with the next epoch and a new nonce.

@@ -13,7 +13,7 @@ use world::store::Part;
 use world::{Listed, StoreError, StoreErrorKind, World};
 
 use super::ledger::ObjectId;
-use super::ledger_store::{known, load};
+use super::ledger_store::known;
 use crate::format::container::{Kind, TRAILER_BYTES, volume_of};
 use crate::format::extent::ObjectName;
 use crate::format::name::object_key;
@@ -63,8 +63,7 @@ pub enum Scope {
 /// The sweep's listing cursor.
 #[derive(Default)]
 struct Place {
-    /// Index into [`FOLDERS`].
-    folder: usize,
+    is_done: bool,
     after: Option<String>,
 }
 
@@ -102,8 +101,8 @@ impl<W: World> Volume<W> {
         deletes: crate::Deletes,
         count: usize,
     ) -> Result<Swept, VolumeError> {
-        let (mut swept, mut place) = (Swept::default(), Place::default());
-        while place.folder < FOLDERS.len() && swept.kept_all.is_none() {
+        let (mut swept, mut place) = (Swept::default(), <[Place; FOLDERS.len()]>::default());
+        while place.iter().any(|it| !it.is_done) && swept.kept_all.is_none() {
             let found = self.found(scope, &mut place, count).await?;
             let more = Box::pin(self.sweep_found(found, deletes)).await?;
             swept.listed_objects += more.listed_objects;
@@ -276,40 +275,49 @@ impl<W: World> Volume<W> {
         &self,
     ) -> Result<std::collections::BTreeMap<ObjectId, u64>, VolumeError> {
         Ok(self
-            .found(Scope::All, &mut Place::default(), usize::MAX)
+            .found(Scope::All, &mut Default::default(), usize::MAX)
             .await?
             .iter()
             .map(|it| (it.id, it.bytes))
             .collect())
     }
 
-    /// Lists the next batch of objects and advances `place`.
+    /// Lists the next batch of objects and advances the place of each folder.
     async fn found(
         &self,
         scope: Scope,
-        place: &mut Place,
+        places: &mut [Place; FOLDERS.len()],
         count: usize,
     ) -> Result<Vec<Found>, VolumeError> {
         let bucket = &self.inner.bucket;
         let page_max = PAGE.min(count);
         let mut found = Vec::new();
-        while let Some(folder) = FOLDERS.get(place.folder)
-            && found.len() < count
-        {
-            let prefix = match scope {
-                Scope::Epoch(epoch) => {
-                    format!("{}{folder}/{:016x}-", self.inner.name.prefix(), epoch.0)
-                }
-                Scope::All => format!("{}{folder}/", self.inner.name.prefix()),
-            };
-            let after = place.after.take();
-            let (world, store) = (bucket.world(), bucket.store());
-            let page = retry::list(world, store, &prefix, after.as_deref(), page_max).await?;
-            found.extend(page.iter().filter_map(parse));
-            match page.last() {
-                Some(last) if page.len() == page_max => place.after = Some(last.key.clone()),
-                _ => place.folder += 1,
-            }
+        while places.iter().any(|it| !it.is_done) && found.len() < count {
+            let open = FOLDERS
+                .iter()
+                .zip(places.iter_mut())
+                .filter(|it| !it.1.is_done);
+            let pages = open.map(async |(folder, place)| {
+                let prefix = match scope {
+                    Scope::Epoch(epoch) => {
+                        format!("{}{folder}/{:016x}-", self.inner.name.prefix(), epoch.0)
+                    }
+                    Scope::All => format!("{}{folder}/", self.inner.name.prefix()),
+                };
+                let after = place.after.take();
+                let (world, store) = (bucket.world(), bucket.store());
+                let page = retry::list(world, store, &prefix, after.as_deref(), page_max).await?;
+                (place.is_done, place.after) =
+                    (page.len() < page_max, page.last().map(|it| it.key.clone()));
+                Ok::<_, VolumeError>(page)
+            });
+            found.extend(
+                futures_util::future::try_join_all(pages)
+                    .await?
+                    .iter()
+                    .flatten()
+                    .filter_map(parse),
+            );
         }
         Ok(found)
     }
@@ -343,8 +351,9 @@ impl<W: World> Volume<W> {
             ids.extend(table.dead.iter().map(|dead| dead.id));
         };
         add(&ledger.recent);
-        for (at, chunk) in ledger.chunks.iter().enumerate() {
-            let Ok(table) = known(load(&reader, chunk, ledger.next(at)).await)? else {
+        let mut tables = Box::pin(super::ledger_store::load_chunks(&reader, ledger, |_| true));
+        while let Some(table) = tables.next().await {
+            let Ok(table) = known(table)? else {
                 return Ok(Named::Unknown(KeptAll::HasGaps));
             };
             add(&table);

@@ -284,7 +284,7 @@ impl<W: World> Bucket<W> {
         fork: &GroupFork,
         forming: &StoredGroup,
     ) -> Result<(), VolumeError> {
-        for member in &fork.forks {
+        let created = fork.forks.iter().map(async |member| {
             let name = &member.child;
             let root = forming.group.member(name.as_str());
             let root = root.and_then(|it| it.root.clone());
@@ -320,8 +320,9 @@ impl<W: World> Bucket<W> {
             if !is_in {
                 return Err(over(&forming.group));
             }
-        }
-        Ok(())
+            Ok(())
+        });
+        join_all(created).await.into_iter().collect()
     }
 
     /// Aborts the fork and frees its member names.

@@ -276,6 +276,17 @@ impl<W: World> Members<W> {
         force: Option<Epoch>,
         generation: Option<u64>,
     ) -> Result<Vec<RootView>, VolumeError> {
+        self.take_placed(owner, nonce, force, &|_| generation).await
+    }
+
+    /// Like [`Self::take`], with a generation for each member, by name.
+    pub async fn take_placed(
+        &self,
+        owner: &Owner,
+        nonce: Id,
+        force: Option<Epoch>,
+        generation: &impl Fn(&str) -> Option<u64>,
+    ) -> Result<Vec<RootView>, VolumeError> {
         self.check_whole("taken")?;
         let _turns = self.turns().await;
         let bases: Vec<Stored> = self.volumes.iter().map(Volume::stored_now).collect();
@@ -283,7 +294,7 @@ impl<W: World> Members<W> {
         let is_forced = force == Some(asked);
         let roots = bases.iter().map(|base| {
             let force = is_forced.then_some(Epoch(base.root.epoch));
-            taken(&base.root, owner, nonce, force, generation)
+            taken(&base.root, owner, nonce, force, generation(&base.root.name))
         });
         let roots = roots.collect::<Result<Vec<Root>, _>>()?;
         #[cfg(feature = "planted")]

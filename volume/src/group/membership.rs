@@ -21,6 +21,7 @@ use std::rc::Rc;
 
 use blockcache::Id;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
 use world::{Store, StoreErrorKind, World};
 
@@ -30,6 +31,7 @@ use super::{
 };
 use crate::format::name::VolumeName;
 use crate::format::root::{GroupRef, Home, Root, State, Stored};
+use crate::gc::detached::{despite_maintenance, is_maintained};
 use crate::group;
 use crate::lineage::restore::in_use;
 use crate::store::bucket::{Bucket, vanished};
@@ -259,11 +261,13 @@ impl<W: World> Bucket<W> {
         forming: &StoredGroup,
         epochs: &[u64],
     ) -> Result<Vec<Root>, VolumeError> {
-        let mut told = Vec::with_capacity(forming.group.members.len());
-        for (member, epoch) in forming.group.members.iter().zip(epochs) {
-            told.push(Box::pin(self.tell(member, *epoch, forming)).await?);
-        }
-        Ok(told)
+        let members = forming.group.members.iter().zip(epochs);
+        let told = members.map(|(member, epoch)| {
+            Box::pin(despite_maintenance(&member.name, async || {
+                self.tell(member, *epoch, forming).await
+            }))
+        });
+        join_all(told).await.into_iter().collect()
     }
 
     /// Adds the reference to one member. Keeps its contents and last publish nonce, so caches stay valid (rule 11).
@@ -272,7 +276,7 @@ impl<W: World> Bucket<W> {
         member: &Member,
         epoch: u64,
         forming: &StoredGroup,
-    ) -> Result<Root, VolumeError> {
+    ) -> Result<Option<Root>, VolumeError> {
         let name = VolumeName::parse(&member.name)?;
         let base = self.read_root(&name).await?;
         let base = base.ok_or_else(|| vanished(&name))?;
@@ -285,7 +289,7 @@ impl<W: World> Bucket<W> {
         let id = forming.group.id;
         if base.home == Home::Forming(Id(id)) {
             // An earlier call already added it.
-            return Ok(base.root);
+            return Ok(Some(base.root));
         }
         check_free(&base)?;
         // At another epoch, the member may already have joined and left this group, which is now deleted.
@@ -299,14 +303,12 @@ impl<W: World> Bucket<W> {
         let is_told = |now: &Root| does_name(now, id);
         let swapped = self.swap_own(&name, &base.etag, &next, is_told);
         match Box::pin(swapped).await? {
-            SwappedOwn::Landed => Ok(Root {
+            SwappedOwn::Landed => Ok(Some(Root {
                 group: None,
                 ..next
-            }),
+            })),
             SwappedOwn::Lost(now) if now.state == State::Open => Err(in_use(&now)),
-            SwappedOwn::Lost(now) if crate::gc::detached::is_maintained(&base.root, &now) => {
-                Box::pin(self.tell(member, epoch, forming)).await
-            }
+            SwappedOwn::Lost(now) if is_maintained(&base.root, &now) => Ok(None),
             SwappedOwn::Lost(_) => Err(changed(&name)),
         }
     }
@@ -364,12 +366,14 @@ impl<W: World> Bucket<W> {
                 }
             }
         };
-        let mut left = 0;
-        for member in &dissolved.group.members {
-            let is_out = Box::pin(self.let_out(member, id)).await?;
-            left += usize::from(!is_out);
-        }
-        if dissolved.group.counts() && left == 0 && !self.keeps_dissolved_groups() {
+        let members = dissolved.group.members.iter();
+        let are_out: Result<Vec<bool>, _> =
+            join_all(members.map(|it| Box::pin(self.let_out(it, id))))
+                .await
+                .into_iter()
+                .collect();
+        if !are_out?.contains(&false) && dissolved.group.counts() && !self.keeps_dissolved_groups()
+        {
             let key = group::key(id);
             retry::delete(self.world(), self.store(), &key).await?;
         }

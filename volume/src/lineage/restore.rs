@@ -11,6 +11,7 @@ use world::World;
 
 use crate::format::container::{Kind, ObjectRef};
 use crate::format::root::{Home, Root, SNAPSHOTS_MAX, Snapshot, State, Stored, TailSegment};
+use crate::gc::detached::despite_maintenance;
 use crate::gc::detached::is_maintained;
 use crate::gc::ledger::{Dead, ObjectId, Table};
 use crate::gc::ledger_store::{self, begin, load_all};
@@ -34,12 +35,20 @@ pub struct Restore {
 impl<W: World> Bucket<W> {
     /// Restores a detached volume. Fails if it is open, or in a group, whose members would become inconsistent.
     pub async fn restore(&self, name: &str, wanted: &Restore) -> Result<RootView, VolumeError> {
+        despite_maintenance(name, async || self.try_restore(name, wanted).await).await
+    }
+
+    async fn try_restore(
+        &self,
+        name: &str,
+        wanted: &Restore,
+    ) -> Result<Option<RootView>, VolumeError> {
         // Read only the root: the current contents may be damaged, which is when a restore is needed.
         let name = VolumeName::parse(name)?;
         let base = self.read_root(&name).await?;
         let base = base.ok_or_else(|| vanished(&name))?;
         if was_restored(&base.root, wanted.id) {
-            return Ok(base.view());
+            return Ok(Some(base.view()));
         }
         if let Home::Group(group) = &base.home {
             return Err(VolumeError::Invalid(format!(
@@ -50,12 +59,10 @@ impl<W: World> Bucket<W> {
         let moment = RestoreStamp::new(self.world());
         let root = Box::pin(self.restored(&name, &base, wanted, moment)).await?;
         match self.swap(&name, &base, root).await? {
-            Swapped::Landed(now) => Ok(now.view()),
+            Swapped::Landed(now) => Ok(Some(now.view())),
             // The swap succeeded but its response was lost, and the volume has been opened since.
-            Swapped::Lost(now) if was_restored(&now.root, wanted.id) => Ok(now.view()),
-            Swapped::Lost(now) if is_maintained(&base.root, &now.root) => {
-                Box::pin(self.restore(name.as_str(), wanted)).await
-            }
+            Swapped::Lost(now) if was_restored(&now.root, wanted.id) => Ok(Some(now.view())),
+            Swapped::Lost(now) if is_maintained(&base.root, &now.root) => Ok(None),
             Swapped::Lost(now) => Err(outrun(&now.root)),
         }
     }
@@ -89,13 +96,24 @@ impl<W: World> Bucket<W> {
 
     /// Restores all members to a group snapshot with one compare-and-swap. Fails while the group is open on any node.
     pub async fn restore_group(&self, id: Id, wanted: &Restore) -> Result<GroupView, VolumeError> {
+        despite_maintenance(&id.to_string(), async || {
+            self.try_restore_group(id, wanted).await
+        })
+        .await
+    }
+
+    async fn try_restore_group(
+        &self,
+        id: Id,
+        wanted: &Restore,
+    ) -> Result<Option<GroupView>, VolumeError> {
         let base = self.read_group(id).await?.ok_or_else(|| no_group(id))?;
         if base.group.phase != Phase::Formed {
             let text = format!("group `{}` is incomplete or dissolved", base.group.name);
             return Err(VolumeError::Invalid(text));
         }
         if base.group.roots().all(|root| was_restored(root, wanted.id)) {
-            return Ok(base.view());
+            return Ok(Some(base.view()));
         }
         check_is_of_group(&base, &wanted.snapshot)?;
         let moment = RestoreStamp::new(self.world());
@@ -126,20 +144,20 @@ impl<W: World> Bucket<W> {
                         .iter()
                         .any(|it| is_maintained(&it.root, &first.root)) =>
                 {
-                    return Box::pin(self.restore_group(id, wanted)).await;
+                    return Ok(None);
                 }
                 Some(first) => return Err(outrun(&first.root)),
                 None => return Err(no_group(id)),
             },
         };
         // Report success even if the group has changed since: an error would cause a retry.
-        Ok(match now.first().map(|it| &it.home) {
+        Ok(Some(match now.first().map(|it| &it.home) {
             Some(Home::Group(group)) => group.view(),
             Some(Home::Own | Home::Forming(_)) | None => {
                 let etag = base.etag.clone();
                 StoredGroup { group: next, etag }.view()
             }
-        })
+        }))
     }
 
     /// Builds the restored root and uploads its map index.

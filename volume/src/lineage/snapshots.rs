@@ -21,6 +21,17 @@ pub enum SnapshotChange {
     Drop { id: Id },
 }
 
+/// Starts the ID of a snapshot that only one member of a group takes.
+const MEMBER_MARK: &[u8] = b"member";
+
+impl SnapshotChange {
+    /// Converts an ID into that of a snapshot which leaves out the rest of the volume's group.
+    pub fn member_id(mut id: Id) -> Id {
+        id.0[..MEMBER_MARK.len()].copy_from_slice(MEMBER_MARK);
+        id
+    }
+}
+
 /// Reserved name prefix of snapshots that retain a live fork's cut until the fork is stored.
 const FORK_PREFIX: &str = "live-fork.";
 
@@ -65,7 +76,19 @@ pub(crate) fn apply(before: &[Stored], roots: &mut [Root], changes: &[Publish], 
     }
     let nonce = roots.first().map_or([0; 16], |root| root.nonce);
     if group.group.with(roots, nonce).has_room() {
-        undone.retain(|id| !roots.iter().all(|root| lists(root, id)));
+        let wants = |change: &Publish, id: &[u8; 16]| {
+            !id.starts_with(MEMBER_MARK)
+                || change
+                    .snapshots
+                    .iter()
+                    .any(|it| asked_by_a_person(it) == Some(*id))
+        };
+        undone.retain(|id| {
+            roots
+                .iter()
+                .zip(changes)
+                .any(|(root, change)| wants(change, id) && !lists(root, id))
+        });
     }
     for root in roots {
         root.snapshots.retain(|it| !undone.contains(&it.id));

@@ -5,6 +5,7 @@
 //! the copy is complete if the source's root was the same before and after its objects were copied. A fork's references
 //! to its ancestors only shrink, so one earlier pass over all objects covers those.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blockcache::Id;
@@ -13,6 +14,7 @@ use futures_util::TryStreamExt as _;
 use futures_util::{StreamExt, stream};
 use serde::Serialize;
 use world::store::Part;
+use world::sync::Semaphore;
 use world::{Listed, Object, Store, StoreErrorKind, World};
 
 use super::bucket::load_map;
@@ -22,8 +24,10 @@ use crate::crypto::keyring::Keyring;
 use crate::format::container::Kind;
 use crate::format::name::object_key;
 use crate::format::name::{KEYRING, VOLUMES, VolumeName};
+use crate::format::root::Stored;
 use crate::format::root::{Home, Root, State};
 use crate::gc::ledger_store::entries;
+use crate::group::Phase;
 use crate::group::{self, GROUPS, Group};
 use crate::{Bucket, VolumeError};
 
@@ -34,6 +38,8 @@ const MARKER: &str = "backup";
 const NONCE_MARK: &[u8] = b"backup";
 const LIST_PAGE: usize = 1000;
 const COPIES_MAX: usize = 8;
+/// Roots that are read, and volumes that are checked, at a time.
+const VOLUMES_MAX: usize = 16;
 /// A volume that is published during this many attempts in a row keeps its previous copy.
 const ATTEMPTS_MAX: u32 = 20;
 
@@ -51,10 +57,14 @@ struct Backup<'a, W: World, T> {
     source: &'a Bucket<W>,
     target: &'a T,
     /// The size of each object in the target, and whether this run saw it in the source.
-    present: BTreeMap<String, (u64, bool)>,
+    present: RefCell<BTreeMap<String, (u64, bool)>>,
     /// The target's keyring and roots.
-    mutable: BTreeMap<String, Object>,
-    report: BackupReport,
+    mutable: RefCell<BTreeMap<String, Object>>,
+    report: RefCell<BackupReport>,
+    /// Bounds the objects in memory.
+    copies: Semaphore,
+    /// Changes of membership are written one at a time, because they share objects.
+    regrouping: Semaphore,
     progress: &'a dyn Fn(&BackupReport),
 }
 
@@ -78,12 +88,14 @@ impl<W: World> Bucket<W> {
         progress: &dyn Fn(&BackupReport),
     ) -> Result<BackupReport, VolumeError> {
         prefixes.iter().try_for_each(|it| check_foreign(it))?;
-        let mut backup = Backup {
+        let backup = Backup {
             source: self,
             target,
-            present: BTreeMap::new(),
-            mutable: BTreeMap::new(),
-            report: BackupReport::default(),
+            present: RefCell::default(),
+            mutable: RefCell::default(),
+            report: RefCell::default(),
+            copies: Semaphore::new(COPIES_MAX),
+            regrouping: Semaphore::new(1),
             progress,
         };
         Box::pin(backup.begin()).await?;
@@ -92,51 +104,44 @@ impl<W: World> Bucket<W> {
         }
         // The bulk goes first, so that the volumes are listed and copied close together in time.
         Box::pin(backup.copy_objects(VOLUMES)).await?;
-        let mut volumes = BTreeMap::new();
+        // By the key of the object that holds their roots.
+        let mut volumes = BTreeMap::<String, Vec<(VolumeName, [u8; 16])>>::new();
         let names = list(self.world(), self.store(), VOLUMES)
             .await?
             .into_iter()
             .filter_map(|it| root_name(&it.key));
         let mut roots = stream::iter(names)
             .map(async |name| (Box::pin(self.read_root(&name)).await, name))
-            .buffered(COPIES_MAX);
+            .buffered(VOLUMES_MAX);
         while let Some((root, name)) = roots.next().await {
             match root {
-                Ok(stored) => volumes.extend(
-                    stored
-                        .filter(|it| it.root.state != State::Pending)
-                        .map(|it| (name, it.root.volume)),
-                ),
-                Err(error) => drop(
-                    backup
-                        .report
-                        .failed
-                        .insert(name.to_string(), error.to_string()),
-                ),
+                Ok(Some(Stored { root, .. })) if root.state != State::Pending => {
+                    let key = root
+                        .group
+                        .map_or_else(|| name.root_key(), |it| group::key(Id(it.id)));
+                    volumes.entry(key).or_default().push((name, root.volume));
+                }
+                Ok(_) => {}
+                Err(error) => backup.fail(&name, &error),
             }
         }
         Box::pin(backup.copy_objects(VOLUMES)).await?;
-        for (name, id) in &volumes {
-            if let Err(error) = Box::pin(backup.copy_volume(name, *id)).await {
-                backup
-                    .report
-                    .failed
-                    .insert(name.to_string(), error.to_string());
-            }
-        }
+        stream::iter(volumes.values())
+            .for_each_concurrent(VOLUMES_MAX, |it| Box::pin(backup.copy_members(it)))
+            .await;
         // A previous copy that was kept may still need any of the old objects.
-        if backup.report.failed.is_empty() {
+        if backup.report.borrow().failed.is_empty() {
             backup
-                .delete_obsolete(volumes.keys().map(VolumeName::as_str).collect())
+                .delete_obsolete(volumes.values().flatten().map(|it| it.0.as_str()).collect())
                 .await?;
         }
-        Ok(backup.report)
+        Ok(backup.report.take())
     }
 }
 
 impl<W: World, T: Store> Backup<'_, W, T> {
     /// Claims the target, and copies the keyring.
-    async fn begin(&mut self) -> Result<(), VolumeError> {
+    async fn begin(&self) -> Result<(), VolumeError> {
         let (world, source) = (self.source.world(), self.source.store());
         let keyring = retry::get(world, source, KEYRING, Part::All).await?.bytes;
         let (Keyring::Plain { prefix } | Keyring::Password { prefix, .. }) =
@@ -150,7 +155,7 @@ impl<W: World, T: Store> Backup<'_, W, T> {
         self.put(KEYRING, keyring).await
     }
 
-    async fn inspect_target(&mut self, marker: Bytes) -> Result<(), VolumeError> {
+    async fn inspect_target(&self, marker: Bytes) -> Result<(), VolumeError> {
         let (world, mac) = (self.source.world(), self.source.root_mac());
         let refuse = |why: String| {
             VolumeError::Invalid(format!(
@@ -175,15 +180,15 @@ impl<W: World, T: Store> Backup<'_, W, T> {
                 }
             }
         }
-        for Listed { key, size } in listed {
+        let inspected = stream::iter(listed).map(async |Listed { key, size }| {
             let (name, group) = (
                 root_name(&key),
                 key.strip_prefix(GROUPS)
                     .and_then(|it| u128::from_str_radix(it, 16).ok()),
             );
             if name.is_none() && group.is_none() && key != KEYRING {
-                self.present.insert(key, (size, false));
-                continue;
+                self.present.borrow_mut().insert(key, (size, false));
+                return Ok(());
             }
             let object = retry::get(world, self.target, &key, Part::All).await?;
             let nonce = match (name, group) {
@@ -201,12 +206,38 @@ impl<W: World, T: Store> Backup<'_, W, T> {
                     "a server has changed `{key}` since the last backup"
                 )));
             }
-            self.mutable.insert(key, object);
-        }
-        Ok(())
+            self.mutable.borrow_mut().insert(key, object);
+            Ok(())
+        });
+        inspected.buffer_unordered(VOLUMES_MAX).try_collect().await
     }
 
-    async fn copy_volume(&mut self, name: &VolumeName, id: [u8; 16]) -> Result<(), VolumeError> {
+    fn fail(&self, name: &VolumeName, error: &VolumeError) {
+        self.report
+            .borrow_mut()
+            .failed
+            .insert(name.to_string(), error.to_string());
+    }
+
+    /// Copying one member copies the others, unless they have left its group meanwhile.
+    async fn copy_members(&self, members: &[(VolumeName, [u8; 16])]) {
+        let mut copied: Vec<Root> = Vec::new();
+        for (name, id) in members {
+            if copied.iter().all(|it| it.volume != *id) {
+                match Box::pin(self.copy_volume(name, *id)).await {
+                    Ok(roots) => copied.extend(roots),
+                    Err(error) => self.fail(name, &error),
+                }
+            }
+            self.report.borrow_mut().volumes += u64::from(
+                copied
+                    .iter()
+                    .any(|it| it.volume == *id && it.state != State::Deleted),
+            );
+        }
+    }
+
+    async fn copy_volume(&self, name: &VolumeName, id: [u8; 16]) -> Result<Vec<Root>, VolumeError> {
         let source = self.source;
         let read = async || {
             let stored = Box::pin(source.read_root(name))
@@ -232,39 +263,92 @@ impl<W: World, T: Store> Backup<'_, W, T> {
                 continue;
             }
             complete?;
-            if let Home::Group(it) = &stored.home {
-                let bytes = it
-                    .group
-                    .with(&roots, marked(it.group.nonce))
-                    .encode(source.root_mac())?;
-                self.put(&group::key(Id(it.group.id)), bytes.into()).await?;
-            }
-            self.report.volumes += u64::from(stored.root.state != State::Deleted);
-            return self
-                .put(
-                    &name.root_key(),
-                    released(&stored.root).encode(source.root_mac()).into(),
-                )
-                .await;
+            let group = match &stored.home {
+                Home::Group(it) => Some(it.group.with(&roots, marked(it.group.nonce))),
+                Home::Own | Home::Forming(_) => None,
+            };
+            return Box::pin(self.put_roots(&roots, group.as_ref()))
+                .await
+                .map(|()| roots);
         }
         Err(VolumeError::Invalid(
             "it changes faster than it can be copied; run the backup at a quieter time".to_owned(),
         ))
     }
 
+    /// While the membership in the target changes, the old and new groups are dissolved there. So an interrupted backup
+    /// never leaves a volume with two authoritative roots.
+    async fn put_roots(&self, roots: &[Root], group: Option<&Group>) -> Result<(), VolumeError> {
+        let mac = self.source.root_mac();
+        let put_group = async |group: &Group, phase| {
+            let bytes = Group {
+                phase,
+                ..group.clone()
+            }
+            .encode(mac)?;
+            self.put(&group::key(Id(group.id)), bytes.into()).await
+        };
+        let names = roots
+            .iter()
+            .map(|it| VolumeName::parse(&it.name))
+            .collect::<Result<Vec<_>, _>>()?;
+        let (mut _turn, id) = (None, group.map(|it| it.id));
+        if names
+            .iter()
+            .any(|it| self.copied_group(it).map(|it| it.id) != id)
+        {
+            if names.iter().any(|it| self.copied_group(it).is_some()) {
+                _turn = Some(self.regrouping.acquire().await);
+            }
+            for old in names
+                .iter()
+                .filter_map(|it| self.copied_group(it))
+                .chain(group.cloned())
+            {
+                put_group(&old, Phase::Dissolved).await?;
+            }
+        } else if let Some(group) = group {
+            return put_group(group, Phase::Formed).await;
+        }
+        for (name, root) in names.iter().zip(roots) {
+            let root = Root {
+                group: group.map(Group::reference),
+                ..root.clone()
+            };
+            self.put(&name.root_key(), root.encode(mac).into()).await?;
+        }
+        match group {
+            Some(group) => put_group(group, Phase::Formed).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The group that the volume's root in the target refers to.
+    fn copied_group(&self, name: &VolumeName) -> Option<Group> {
+        let (objects, mac) = (self.mutable.borrow(), self.source.root_mac());
+        let id = Id(
+            Root::decode(name, &objects.get(&name.root_key())?.bytes, mac)
+                .ok()?
+                .group?
+                .id,
+        );
+        Group::decode(id, &objects.get(&group::key(id))?.bytes, mac).ok()
+    }
+
     /// Fails if the source has lost an object of `root`, whose copy may be the only one left. Also keeps the copies of the
     /// older objects that a snapshot or fork may need.
-    async fn check_complete(&mut self, root: &Root) -> Result<(), VolumeError> {
+    async fn check_complete(&self, root: &Root) -> Result<(), VolumeError> {
         let (source, name) = (self.source, VolumeName::parse(&root.name)?);
         let (prefix, pins) = (name.prefix(), format!("{}pins/", name.prefix()));
         let has_pins = self
             .present
+            .borrow()
             .range(pins.clone()..)
             .take_while(|it| it.0.starts_with(&pins))
             .any(|(_, (_, seen))| *seen);
         if root.state == State::Deleted {
-            let copies = self
-                .present
+            let mut present = self.present.borrow_mut();
+            let copies = present
                 .range_mut(prefix.clone()..)
                 .take_while(|it| it.0.starts_with(&prefix));
             copies
@@ -289,6 +373,7 @@ impl<W: World, T: Store> Backup<'_, W, T> {
             .filter(|it| has_pins || it.is_held(&snapshots))
         {
             self.present
+                .borrow_mut()
                 .entry(key(dead.kind, dead.epoch, dead.id))
                 .and_modify(|(_, seen)| *seen = true);
         }
@@ -302,7 +387,7 @@ impl<W: World, T: Store> Backup<'_, W, T> {
             .chain(ledger.chunks.iter().map(|it| (Kind::Ledger, it.object)))
             .map(|(kind, it)| key(kind, it.epoch, it.id));
         let mut needed = named.chain(table.live.iter().map(|it| key(it.kind, it.epoch, it.id)));
-        match needed.find(|key| self.present.get(key).is_none_or(|(_, seen)| !seen)) {
+        match needed.find(|key| self.present.borrow().get(key).is_none_or(|(_, seen)| !seen)) {
             Some(key) => Err(VolumeError::Missing {
                 key,
                 root: name.root_key(),
@@ -311,23 +396,25 @@ impl<W: World, T: Store> Backup<'_, W, T> {
         }
     }
 
-    async fn copy_objects(&mut self, prefix: &str) -> Result<(), VolumeError> {
+    async fn copy_objects(&self, prefix: &str) -> Result<(), VolumeError> {
         let (world, source, target) = (self.source.world(), self.source.store(), self.target);
         let mut missing = list(world, source, prefix).await?;
         for it in missing.iter().filter(|_| !prefix.starts_with(VOLUMES)) {
             if self
                 .present
+                .borrow()
                 .get(&it.key)
                 .is_some_and(|copy| copy.0 != it.size)
             {
                 retry::delete(world, target, &it.key).await?;
-                self.present.remove(&it.key);
+                self.present.borrow_mut().remove(&it.key);
             }
         }
         missing.retain(|it| {
             root_name(&it.key).is_none()
                 && self
                     .present
+                    .borrow_mut()
                     .get_mut(&it.key)
                     .map(|(_, seen)| *seen = true)
                     .is_none()
@@ -350,33 +437,41 @@ impl<W: World, T: Store> Backup<'_, W, T> {
                 .map(|()| Some(it)),
         };
         let mut copies = stream::iter(missing)
-            .map(|it| Box::pin(copy(it)))
+            .map(async |it| {
+                let _permit = self.copies.acquire().await;
+                Box::pin(copy(it)).await
+            })
             .buffer_unordered(COPIES_MAX);
         while let Some(copied) = copies.next().await {
             let Some(Listed { key, size }) = copied? else {
                 continue;
             };
-            self.present.insert(key, (size, true));
-            self.report.copied_objects += 1;
-            self.report.copied_bytes += size;
-            (self.progress)(&self.report);
+            self.present.borrow_mut().insert(key, (size, true));
+            let mut report = self.report.borrow_mut();
+            report.copied_objects += 1;
+            report.copied_bytes += size;
+            (self.progress)(&report);
         }
         Ok(())
     }
 
     /// Fails if a server or another backup has written the object since [`Self::inspect_target`].
-    async fn put(&mut self, key: &str, bytes: Bytes) -> Result<(), VolumeError> {
-        let old = self.mutable.get(key);
-        if old.is_some_and(|it| it.bytes == bytes) {
+    async fn put(&self, key: &str, bytes: Bytes) -> Result<(), VolumeError> {
+        let old = self
+            .mutable
+            .borrow()
+            .get(key)
+            .map(|it| (it.bytes == bytes, it.etag.clone()));
+        if matches!(old, Some((true, _))) {
             return Ok(());
         }
         // Repeating a conditional write is safe: if the first one arrived, the second fails.
-        let etag = retry::read(self.source.world(), async || match old {
-            Some(old) => self.target.replace(key, &old.etag, bytes.clone()).await,
+        let etag = retry::read(self.source.world(), async || match &old {
+            Some((_, etag)) => self.target.replace(key, etag, bytes.clone()).await,
             None => self.target.create(key, bytes.clone()).await,
         })
         .await?;
-        self.mutable.insert(
+        self.mutable.borrow_mut().insert(
             key.to_owned(),
             Object {
                 size: bytes.len() as u64,
@@ -387,25 +482,26 @@ impl<W: World, T: Store> Backup<'_, W, T> {
         Ok(())
     }
 
-    async fn delete_obsolete(&mut self, copied: BTreeSet<&str>) -> Result<(), VolumeError> {
+    async fn delete_obsolete(&self, copied: BTreeSet<&str>) -> Result<(), VolumeError> {
         // A source that has lost whole volumes is damaged, and may have lost objects too.
         if self
             .mutable
+            .borrow()
             .keys()
             .filter_map(|it| root_name(it))
             .any(|it| !copied.contains(it.as_str()))
         {
             return Ok(());
         }
-        let obsolete = self
-            .present
+        let present = self.present.take();
+        let obsolete = present
             .iter()
             .filter(|(key, (_, seen))| !seen && key.starts_with(VOLUMES));
         let mut deletes = stream::iter(obsolete)
             .map(|(key, _)| retry::delete(self.source.world(), self.target, key))
             .buffer_unordered(COPIES_MAX);
         while deletes.try_next().await?.is_some() {
-            self.report.deleted_objects += 1;
+            self.report.borrow_mut().deleted_objects += 1;
         }
         Ok(())
     }

@@ -60,3 +60,27 @@ fn neither_another_store_nor_a_restored_copy_overwrites_a_backup() {
         );
     }
 }
+
+#[test]
+fn a_backup_follows_changes_of_membership() {
+    let ((_source, node, first), target) = (groups::grouped(None), TestStore::default());
+    let copied_groups = || {
+        assert_eq!(back_up(&node, &target).unwrap().volumes, 2);
+        let bucket = Node::new(2, &target, None).bucket;
+        let all = node
+            .world
+            .run(async move { Box::pin(bucket.groups_after(None, 9)).await })
+            .unwrap();
+        Vec::from_iter(
+            all.iter()
+                .filter(|it| it.state == GroupState::Formed)
+                .map(|it| it.id),
+        )
+    };
+    assert_eq!(copied_groups(), [first.id]);
+    groups::dissolve(&node, first.id).unwrap();
+    let second = groups::form(&node, 2).unwrap();
+    assert_eq!(copied_groups(), [second.id]);
+    groups::dissolve(&node, second.id).unwrap();
+    assert_eq!(copied_groups(), []);
+}

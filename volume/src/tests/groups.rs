@@ -50,7 +50,7 @@ pub(super) fn grouped(password: Option<&str>) -> (TestStore, Node, GroupView) {
     (store, node, group)
 }
 
-fn dissolve(node: &Node, id: Id) -> Result<Option<GroupView>, VolumeError> {
+pub(super) fn dissolve(node: &Node, id: Id) -> Result<Option<GroupView>, VolumeError> {
     let bucket = node.bucket.clone();
     node.world.run(async move { bucket.dissolve(id).await })
 }
