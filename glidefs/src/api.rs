@@ -36,6 +36,7 @@ pub use server::{API_CONNECTIONS_MAX, BindError, bind, serve};
 pub use upgrade::{UpgradeDocument, Upgrades};
 
 use crate::config::Secret;
+use crate::control::MemberRequest;
 use crate::control::{
     AcceptLossDocument, Begin, Control, ControlError, ControlErrorKind, DataKeyDocument,
     DeleteQuery, ExportDocument, ForkDocument, ForkedDocument, GcDocument, IoDocument,
@@ -58,6 +59,7 @@ pub struct Api {
     token: Option<Secret>,
     /// The listener is on a loopback address.
     is_local: bool,
+    allowed_hosts: std::sync::Arc<[String]>,
     /// True once a shutdown signal has arrived.
     stopping: watch::Receiver<bool>,
     /// While set, the health check fails with this text.
@@ -103,6 +105,7 @@ impl Api {
             slots: guard::Slots::new(),
             answered: answered::Answered::default(),
             is_local: false,
+            allowed_hosts: [].into(),
             upgrades: None,
             upgrades_done: 0,
         }
@@ -115,8 +118,13 @@ impl Api {
         self
     }
 
-    pub(crate) fn listening_on(self, address: std::net::SocketAddr) -> Self {
+    pub(crate) fn listening_on(
+        self,
+        address: std::net::SocketAddr,
+        allowed_hosts: &[String],
+    ) -> Self {
         Self {
+            allowed_hosts: allowed_hosts.into(),
             is_local: address.ip().is_loopback(),
             ..self
         }
@@ -295,6 +303,22 @@ struct JournalQuery {
     without_journal: bool,
 }
 
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(default)]
+struct PromoteQuery {
+    /// Continue if the export's Ceph journal cannot be read.
+    without_journal: bool,
+    /// Record the generation only in this export, not in the rest of its group.
+    member: bool,
+}
+
+#[derive(Debug, Deserialize, ToSchema)]
+struct MemberQuery {
+    /// Leave out the rest of the export's group.
+    #[serde(default)]
+    member: bool,
+}
+
 type Journal = Result<Query<JournalQuery>, QueryRejection>;
 
 async fn accept_loss(
@@ -370,15 +394,21 @@ async fn warm(State(api): State<Api>, name: Name, body: Body) -> Answer<ExportDo
 async fn promote(
     State(api): State<Api>,
     name: Name,
-    query: Journal,
+    query: Result<Query<PromoteQuery>, QueryRejection>,
     body: Body,
 ) -> Answer<ExportDocument> {
     let (Path(name), Query(query)) = (name?, query?);
     let wanted = parse_or_default(&body?, "{\"force\": true, \"expected_epoch\": 7}")?;
-    let answer = api.control.ask(|reply| match query.without_journal {
-        true => Request::Placement(PlacementRequest::PromoteWithoutJournal(name, wanted, reply)),
-        false => Request::Promote(name, wanted, reply),
-    });
+    let answer = api
+        .control
+        .ask(|reply| match (query.member, query.without_journal) {
+            (true, true) => MemberRequest::PromoteWithoutJournal(wanted, reply).about(name),
+            (true, false) => MemberRequest::Promote(wanted, reply).about(name),
+            (false, true) => {
+                Request::Placement(PlacementRequest::PromoteWithoutJournal(name, wanted, reply))
+            }
+            (false, false) => Request::Promote(name, wanted, reply),
+        });
     Ok(Json(answer.await?))
 }
 
@@ -394,16 +424,31 @@ async fn get_snapshot(State(api): State<Api>, names: Names) -> Answer<SnapshotDo
     Ok(Json(api.control.ask(request).await?))
 }
 
-async fn take_snapshot(State(api): State<Api>, name: Name, body: Body) -> Answer<SnapshotDocument> {
-    let Path(name) = name?;
+async fn take_snapshot(
+    State(api): State<Api>,
+    name: Name,
+    query: Result<Query<MemberQuery>, QueryRejection>,
+    body: Body,
+) -> Answer<SnapshotDocument> {
+    let (Path(name), Query(query)) = (name?, query?);
     let wanted = parse_or_default(&body?, "{\"name\": \"before-upgrade\"}")?;
-    let request = |reply| Request::TakeSnapshot(name, wanted, reply);
+    let request = |reply| match query.member {
+        true => MemberRequest::TakeSnapshot(wanted, reply).about(name),
+        false => Request::TakeSnapshot(name, wanted, reply),
+    };
     Ok(Json(api.control.ask(request).await?))
 }
 
-async fn delete_snapshot(State(api): State<Api>, names: Names) -> Answer<SnapshotDocument> {
-    let Path((name, snapshot)) = names?;
-    let request = |reply| Request::DeleteSnapshot(name, snapshot, reply);
+async fn delete_snapshot(
+    State(api): State<Api>,
+    names: Names,
+    query: Result<Query<MemberQuery>, QueryRejection>,
+) -> Answer<SnapshotDocument> {
+    let (Path((name, snapshot)), Query(query)) = (names?, query?);
+    let request = |reply| match query.member {
+        true => MemberRequest::DeleteSnapshot(snapshot, reply).about(name),
+        false => Request::DeleteSnapshot(name, snapshot, reply),
+    };
     Ok(Json(api.control.ask(request).await?))
 }
 

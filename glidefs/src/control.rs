@@ -4,6 +4,7 @@
 //! them.
 
 mod durability;
+mod member;
 mod placement;
 mod sender;
 mod space;
@@ -18,6 +19,7 @@ use utoipa::ToSchema;
 use world::sync::oneshot;
 
 pub use durability::{DurabilityDocument, DurabilityMode, SetDurabilityDocument};
+pub use member::{MemberRequest, RegroupDocument, RegroupedDocument};
 pub use placement::{CachedDocument, ConfirmDocument, GuestDocument, PlacementRequest};
 pub(crate) use sender::REQUESTS_MAX;
 pub use sender::{CONTROL_QUEUE_MAX, Control};

@@ -150,7 +150,7 @@ async fn serve(
     let api = Api::new(control.clone(), config.api.token.clone(), stopping.clone());
     let api = api
         .upgradable(upgrades, successor.upgrades)
-        .listening_on(config.api.address);
+        .listening_on(config.api.address, &config.api_hosts);
     let fault = api.fault();
     let declared = declared_exports::create(config.exports.clone(), control.clone(), api.fault());
     let api_url = start_api(&config, api).await?;

@@ -29,6 +29,7 @@ pub(crate) mod group;
 pub mod journal;
 pub(crate) mod meter;
 pub(crate) mod open;
+pub(crate) mod pause;
 pub(crate) mod prefetch;
 pub(crate) mod read;
 pub mod registry;
@@ -123,6 +124,7 @@ pub struct Export<W: World> {
     /// The server is stopping, so requests no longer wait for the store or for a promote.
     stops: Cell<bool>,
     pub(crate) clients: Clients,
+    pub(crate) pause: pause::Pause,
     /// The members of the export's group.
     pub(crate) fellows: Fellows<W>,
     pub(crate) orders: SyncRequests,
@@ -201,6 +203,7 @@ impl<W: World> Export<W> {
             rate_limiter,
             stops: Cell::new(false),
             fellows: Fellows::default(),
+            pause: pause::Pause::default(),
             orders: SyncRequests::default(),
             causes: Causes::default(),
             journal: OnceCell::new(),
@@ -355,11 +358,11 @@ impl<W: World> Export<W> {
         self.orders.news.notify_waiters();
     }
 
-    /// Replaces this prepared or read-only export with `successor`, which takes over its clients and their pending
+    /// Replaces this prepared, read-only or paused export with `successor`, which takes over its clients and their pending
     /// requests.
     pub(crate) fn give_way(&self, successor: &Rc<Self>) {
         match self.role() {
-            Role::Prepared => successor.clients.take_over(&self.clients),
+            Role::Prepared | Role::Closed => successor.clients.take_over(&self.clients),
             Role::ReadOnly => successor.clients.adopt_readers(&self.clients),
             role => unreachable!("a {role:?} export has no successor"),
         }
@@ -370,6 +373,13 @@ impl<W: World> Export<W> {
         self.end(Role::Closed);
     }
 
+    /// Lets the requests that a pause has held back continue.
+    pub(crate) fn unpause(&self) {
+        self.pause.clear();
+        self.orders.cancel_leave();
+        self.orders.news.notify_waiters();
+    }
+
     /// The export that replaced this one, if any.
     pub(crate) fn successor(&self) -> Option<&Rc<Self>> {
         self.successor.get()
@@ -378,7 +388,8 @@ impl<W: World> Export<W> {
     /// Whether the export has no clients and no unpublished writes, so that a detach would leave nothing behind.
     pub(crate) fn may_leave(&self) -> bool {
         let clean = self.local_state().is_some_and(|l| l.last <= l.published);
-        let is_held = self.clients.count() > 0 || self.orders.is_forking();
+        let is_held =
+            self.clients.count() > 0 && !self.pause.is_complete() || self.orders.is_forking();
         self.role.get() == Role::ReadWrite && clean && !is_held
     }
 
@@ -674,6 +685,8 @@ impl<W: World> Export<W> {
 
     fn ended(&self) -> IoError {
         match self.role.get() {
+            // The client reconnects to the next server process.
+            _ if self.pause.is_set() && self.stops() => IoError::Stopped,
             Role::Damaged | Role::Vanished => IoError::Io,
             Role::ReadWrite
             | Role::ReadOnly

@@ -16,6 +16,7 @@ mod gc;
 mod groups;
 mod leave;
 mod loss;
+mod members;
 mod meters;
 mod placement;
 mod prepare;

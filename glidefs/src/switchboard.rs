@@ -16,6 +16,7 @@ use crate::control::{
     Begin, Control, ControlError, ControlErrorKind, DeleteQuery, ExportDocument, GcDocument,
     GroupDocument, GroupRequest, OperationDocument, PlacementRequest, Reply, Request,
 };
+use crate::control::{MemberRequest, RegroupDocument, RegroupedDocument};
 use crate::export::context::shard_map::ShardMap;
 
 /// Concurrent requests. Any more wait in the queue. This matches a shard's own limit, so that health checks do not
@@ -110,6 +111,12 @@ impl Switchboard {
                 let shards =
                     self.all(|reply| Request::Placement(PlacementRequest::ListJournals(reply)));
                 send(reply, shards.await.map(|it| it.concat()));
+            }
+            Request::Placement(PlacementRequest::Member(
+                name,
+                MemberRequest::Regroup(wanted, reply),
+            )) => {
+                send(reply, self.regroup(name, wanted).await);
             }
             request => {
                 let home = name_of(&request).map_or(0, |name| self.siblings.home(name));
@@ -224,6 +231,15 @@ impl Switchboard {
                 shard.pass(Request::Group(request)).await;
             }
         }
+    }
+
+    /// The other members move to the shard of `name`, which fails for one that has clients.
+    async fn regroup(&self, name: String, wanted: RegroupDocument) -> Answer<RegroupedDocument> {
+        let home = self.siblings.home(&name);
+        self.gathered(&wanted.with, home).await?;
+        self.shards[home]
+            .ask(|reply| MemberRequest::Regroup(wanted, reply).about(name))
+            .await
     }
 
     fn home_of(&self, group: &GroupDocument) -> Option<usize> {

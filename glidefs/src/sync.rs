@@ -434,7 +434,9 @@ impl<W: World> Syncer<W> {
             tracing::info!(export = %member.export.name(), "drained and detached: any node may open the volume now");
         }
         self.end(Role::Closed);
-        if let Ok(members) = self.together() {
+        if let Ok(members) = self.together()
+            && !self.export().pause.is_set()
+        {
             maintenance::after_detach(&self.context, &members);
         }
         Task::Ends

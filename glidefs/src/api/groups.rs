@@ -11,6 +11,7 @@ use super::{Answer, Api, Body, Name, parse, parse_or_default};
 use crate::control::{
     EndGroupQuery, GroupDocument, GroupRequest, GroupSnapshotDocument, OperationDocument, Request,
 };
+use crate::control::{MemberRequest, RegroupedDocument};
 
 /// Query parameters for listing groups.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -86,8 +87,19 @@ async fn restore(State(api): State<Api>, which: Name, body: Body) -> Answer<Oper
     Ok(Json(api.control.ask(request).await?))
 }
 
+async fn regroup(State(api): State<Api>, name: Name, body: Body) -> Answer<RegroupedDocument> {
+    let Path(name) = name?;
+    let wanted = parse(&body?, "{\"with\": [\"db-log\"]}")?;
+    Ok(Json(
+        api.control
+            .ask(|reply| MemberRequest::Regroup(wanted, reply).about(name))
+            .await?,
+    ))
+}
+
 pub(super) fn routes() -> axum::Router<Api> {
     axum::Router::new()
+        .route("/api/exports/{name}/group", axum::routing::put(regroup))
         .route("/api/groups", get(list).post(form))
         .route("/api/groups/{which}", get(get_one).delete(end))
         .route("/api/groups/{which}/fork", post(fork))

@@ -103,8 +103,14 @@ fn refusal(api: &Api, headers: &HeaderMap, kind: Kind) -> Option<Response> {
         );
         return Some(error.into_response());
     }
-    if api.token.is_none() && api.is_local && headers.get(header::HOST).is_some_and(is_rebindable) {
-        let text = "an API without a token does not accept this `Host`; use 127.0.0.1 or localhost, or set `servers.api.token_file`";
+
+    if api.token.is_none()
+        && api.is_local
+        && headers
+            .get(header::HOST)
+            .is_some_and(|it| is_rebindable(it, &api.allowed_hosts))
+    {
+        let text = "an API without a token does not accept this `Host`; use 127.0.0.1 or localhost, add the name to `servers.api.allowed_hosts`, or set `servers.api.token_file`";
         return Some(ApiError::new(StatusCode::FORBIDDEN, "forbidden", text).into_response());
     }
     let token = api.token.as_ref()?;
@@ -128,7 +134,7 @@ fn refusal(api: &Api, headers: &HeaderMap, kind: Kind) -> Option<Response> {
 }
 
 /// Whether a web page could have pointed this name at the loopback address (DNS rebinding), to read the API's responses.
-fn is_rebindable(host: &HeaderValue) -> bool {
+fn is_rebindable(host: &HeaderValue, allowed: &[String]) -> bool {
     let Ok(authority) = axum::http::uri::Authority::try_from(host.as_bytes()) else {
         return !host.is_empty();
     };
@@ -144,4 +150,5 @@ fn is_rebindable(host: &HeaderValue) -> bool {
         && !name.ends_with(".localhost")
         && name != "localhost.localdomain"
         && !is_own
+        && !allowed.iter().any(|it| it.eq_ignore_ascii_case(&name))
 }

@@ -7,7 +7,9 @@ use super::{
     DataQuery, DrainQuery, ErrorDocument, ForksQuery, HealthDocument, JournalQuery, ListQuery,
     MetricsDocument, RangesQuery, UpgradeDocument, WaitQuery,
 };
+use super::{MemberQuery, PromoteQuery};
 use crate::control::*;
+use crate::control::{RegroupDocument, RegroupedDocument};
 
 type Components = Vec<(String, utoipa::openapi::RefOr<utoipa::openapi::Schema>)>;
 /// Returns a schema, and collects those that it refers to.
@@ -38,9 +40,10 @@ const ROUTES: &[(&str, &str, Schema, Schema, Schema)] = &[
     ("post /api/exports/{name}/drain", "Publish all writes", of::<DrainQuery>, NONE, EITHER),
     ("post /api/exports/{name}/prepare", "Prepare for a promote", NONE, of::<PrepareDocument>, EXPORT),
     ("post /api/exports/{name}/warm", "Fill the cache", NONE, of::<WarmUpDocument>, EXPORT),
-    ("post /api/exports/{name}/promote", "Take ownership", of::<JournalQuery>, of::<PromoteDocument>, EXPORT),
+    ("post /api/exports/{name}/promote", "Take ownership", of::<PromoteQuery>, of::<PromoteDocument>, EXPORT),
     ("post /api/exports/{name}/detach", "Drain and release", NONE, NONE, EXPORT),
     ("post /api/confirm", "Confirm ownership of many exports", NONE, of::<super::leases::Claims>, list::<super::leases::Ownership>),
+    ("put /api/exports/{name}/group", "Change the members of its group", NONE, of::<RegroupDocument>, of::<RegroupedDocument>),
     ("get /api/exports/{name}/space", "Show what snapshots and forks hold", NONE, NONE, of::<SpaceDocument>),
     ("post /api/exports/{name}/confirm", "Confirm ownership", NONE, of::<ConfirmDocument>, of::<ConfirmDocument>),
     ("post /api/exports/{name}/guest", "Admit the VM of an older placement", NONE, of::<GuestDocument>, of::<GuestDocument>),
@@ -50,10 +53,10 @@ const ROUTES: &[(&str, &str, Schema, Schema, Schema)] = &[
     ("get /api/exports/{name}/durability", "Show the durability", NONE, NONE, of::<DurabilityDocument>),
     ("put /api/exports/{name}/durability", "Set the durability", NONE, of::<SetDurabilityDocument>, of::<DurabilityDocument>),
     ("get /api/exports/{name}/snapshots", "List snapshots", NONE, NONE, list::<SnapshotDocument>),
-    ("post /api/exports/{name}/snapshots", "Take a snapshot", NONE, of::<TakeSnapshotDocument>, of::<SnapshotDocument>),
+    ("post /api/exports/{name}/snapshots", "Take a snapshot", of::<MemberQuery>, of::<TakeSnapshotDocument>, of::<SnapshotDocument>),
     ("delete /api/exports/{name}/snapshots", "Prune snapshots", of::<PruneQuery>, NONE, list::<SnapshotDocument>),
     ("get /api/exports/{name}/snapshots/{snapshot}", "Show a snapshot", NONE, NONE, of::<SnapshotDocument>),
-    ("delete /api/exports/{name}/snapshots/{snapshot}", "Delete a snapshot", NONE, NONE, of::<SnapshotDocument>),
+    ("delete /api/exports/{name}/snapshots/{snapshot}", "Delete a snapshot", of::<MemberQuery>, NONE, of::<SnapshotDocument>),
     ("post /api/exports/{name}/restore", "Restore a snapshot", of::<WaitQuery>, of::<RestoreDocument>, EITHER),
     ("post /api/exports/{name}/fork", "Fork an export", NONE, of::<MakeForkDocument>, of::<ForkDocument>),
     ("get /api/exports/{name}/forks", "List forks", of::<ForksQuery>, NONE, list::<ForkedDocument>),

@@ -24,6 +24,14 @@ const STORE_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Response size limit. A list of 10,000 exports needs a tenth of it.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
+fn wait_max(path: &str) -> Duration {
+    let reads_store = ["/api/exports/", "/api/exports?stored", "/api/groups"];
+    match reads_store.iter().any(|it| path.starts_with(it)) {
+        true => STORE_WAIT_MAX,
+        false => LOOK_WAIT_MAX,
+    }
+}
+
 /// A client for one server.
 #[derive(Debug)]
 pub(super) struct Client<'a> {
@@ -88,18 +96,7 @@ impl<'a> Client<'a> {
 
     /// GETs a JSON response.
     pub(super) async fn look<T: DeserializeOwned>(&self, path: &str) -> Result<Said<T>, Failure> {
-        let reads_store = ["/api/exports/", "/api/exports?stored", "/api/groups"]
-            .iter()
-            .any(|it| path.starts_with(it));
-        self.look_within(
-            if reads_store {
-                STORE_WAIT_MAX
-            } else {
-                LOOK_WAIT_MAX
-            },
-            path,
-        )
-        .await
+        self.look_within(wait_max(path), path).await
     }
 
     /// GETs a binary response.
@@ -335,6 +332,20 @@ pub(super) async fn within<T>(limit: Duration, work: impl Future<Output = T>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_reads_of_the_store_wait_out_throttling() {
+        for path in [
+            "/api/exports/vm/snapshots",
+            "/api/exports?stored=true",
+            "/api/groups",
+        ] {
+            assert_eq!(wait_max(path), STORE_WAIT_MAX);
+        }
+        for path in ["/api/exports", "/healthz"] {
+            assert_eq!(wait_max(path), LOOK_WAIT_MAX);
+        }
+    }
 
     fn remote(api: &str) -> Remote {
         Remote {

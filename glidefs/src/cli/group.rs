@@ -13,6 +13,7 @@ use crate::control::{
     ExportDocument, ForkGroupDocument, FormGroupDocument, GroupDocument, GroupSnapshotDocument,
     OperationDocument, RestoreDocument, TakeSnapshotDocument,
 };
+use crate::control::{RegroupDocument, RegroupedDocument};
 use crate::program::text::{bytes_text, table};
 use crate::program::{Failure, output};
 
@@ -33,6 +34,12 @@ pub(super) fn run(command: GroupCommand) -> Result<ExitCode, Failure> {
             tell(group.json, &said.or_refused()?, group_text);
             Ok(ExitCode::SUCCESS)
         }
+        GroupCommand::Set {
+            members,
+            name,
+            remote,
+            json,
+        } => set(&remote, &members, name, json),
         GroupCommand::List { remote, json } => list(&remote, json),
         GroupCommand::Snapshot {
             group,
@@ -81,6 +88,27 @@ pub(super) fn run(command: GroupCommand) -> Result<ExitCode, Failure> {
             finish(&group, path, String::new(), no_wait, &done)
         }
     }
+}
+
+fn set(
+    remote: &Remote,
+    members: &[String],
+    name: Option<String>,
+    json: bool,
+) -> Result<ExitCode, Failure> {
+    let (first, with) = members.split_first().expect("the parser requires one");
+    let wanted = RegroupDocument {
+        with: with.to_vec(),
+        name,
+    };
+    let client = Client::new(remote)?;
+    let said: Said<RegroupedDocument> =
+        block_on(client.change(Method::PUT, &export_path(first, "/group"), body(&wanted)))?;
+    tell(json, &said.or_refused()?, |_| match with {
+        [] => format!("{first} is in no group"),
+        _ => format!("{} are published together", members.join(", ")),
+    });
+    Ok(ExitCode::SUCCESS)
 }
 
 /// The URL path of a group, with the name percent-encoded.

@@ -263,6 +263,22 @@ pub(super) enum SnapshotCommand {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum GroupCommand {
+    /// Change which exports are grouped with an export, while they are in use
+    ///
+    /// I/O waits for about a second. Former members that are not listed become independent.
+    Set {
+        /// The export, followed by the other members. On its own, it leaves its group
+        #[arg(required = true, num_args = 1..=16)]
+        members: Vec<String>,
+        /// Name of the group [default: its current name, or that of the first export]
+        #[arg(long)]
+        name: Option<String>,
+        #[command(flatten)]
+        remote: Remote,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// Create a group of 2 to 16 exports
     ///
     /// Disconnect all clients first. The server drains and releases each export.

@@ -30,6 +30,8 @@ pub(crate) struct FullConfig {
     pub nbd_addresses: BTreeSet<SocketAddr>,
     pub nbd_tls: Option<TlsSettings>,
     pub api_tls: Option<TlsSettings>,
+    /// Further `Host` names that a loopback API without a token accepts.
+    pub api_hosts: Vec<String>,
     /// Created or grown at startup. Sizes in GiB, by name.
     pub exports: BTreeMap<String, f64>,
 }
@@ -81,6 +83,11 @@ impl FullConfig {
         }
         let api_tls = TlsSettings::read(&mut source, "servers.api.tls");
         let exports = super::exports::read(&mut source);
+        let api_hosts = source
+            .elements("servers.api.allowed_hosts")
+            .iter()
+            .filter_map(|key| source.string(key))
+            .collect();
         let has_shard_count = source.has("cache.shards");
         let notes = source.take_notes();
         source.finish()?;
@@ -99,6 +106,7 @@ impl FullConfig {
             nbd_addresses,
             nbd_tls,
             api_tls,
+            api_hosts,
             exports,
             prepare_on_connect,
             journal,
@@ -151,6 +159,10 @@ impl FullConfig {
             ("servers.nbd.exports", self.exports != other.exports),
             ("servers.nbd.tls", self.nbd_tls != other.nbd_tls),
             ("servers.api.tls", self.api_tls != other.api_tls),
+            (
+                "servers.api.allowed_hosts",
+                self.api_hosts != other.api_hosts,
+            ),
         ];
         keys.extend(
             changes
@@ -178,6 +190,7 @@ impl From<Config> for FullConfig {
             nbd_addresses: base.nbd.address.into_iter().collect(),
             nbd_tls: None,
             api_tls: None,
+            api_hosts: Vec::new(),
             exports: BTreeMap::new(),
             base,
             has_shard_count: false,

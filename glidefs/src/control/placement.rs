@@ -30,6 +30,7 @@ pub enum PlacementRequest {
     AcceptLossWithoutJournal(String, AcceptLossDocument, Reply<ExportDocument>),
     /// Reports what keeps a volume's stored data.
     Space(String, Reply<super::SpaceDocument>),
+    Member(String, super::MemberRequest),
 }
 
 impl PlacementRequest {
@@ -40,6 +41,7 @@ impl PlacementRequest {
             Self::Cached(name, _)
             | Self::Detach(name, _)
             | Self::Space(name, _)
+            | Self::Member(name, _)
             | Self::Confirm(name, ..)
             | Self::AdmitGuest(name, ..)
             | Self::PromoteWithoutJournal(name, ..)

@@ -119,7 +119,8 @@ impl Clients {
         for (peer, count) in std::mem::take(&mut *before.connections.borrow_mut()) {
             *connections.entry(peer).or_default() += count;
         }
-        if !connections.is_empty() {
+        self.readers.update(|count| count + before.readers.take());
+        if !connections.is_empty() || self.readers.get() > 0 {
             self.none_since.set(None);
         }
     }

@@ -80,11 +80,11 @@ impl<W: World> Connection<W> {
         Rc::clone(&export)
     }
 
-    /// Like [`Self::export`], but waits until a prepared export is promoted.
+    /// Like [`Self::export`], but waits until a prepared export is promoted, or a pause has ended.
     async fn promoted(&self) -> Rc<Export<W>> {
         loop {
             let export = self.export();
-            if export.role() != Role::Prepared || export.stops() {
+            if export.role() != Role::Prepared && !export.pause.is_set() || export.stops() {
                 return export;
             }
             // There is no await since the check, so no notification can be missed.
@@ -99,8 +99,14 @@ impl<W: World> Connection<W> {
     ) -> Result<T, IoError> {
         loop {
             let export = self.export();
+            if export.pause.is_set() && export.role() != Role::ReadWrite && !export.stops() {
+                Box::pin(self.promoted()).await;
+                continue;
+            }
             let answer = ask(&export).await;
-            if answer.is_ok() || export.successor().is_none() {
+            let is_reopening =
+                export.pause.is_set() && export.role() == Role::Closed && !export.stops();
+            if answer.is_ok() || export.successor().is_none() && !is_reopening {
                 return answer;
             }
         }
@@ -219,6 +225,7 @@ impl<W: World> BlockDevice for Connection<W> {
     async fn write(&self, at: u64, data: Bytes, fua: Fua) -> Result<(), IoError> {
         self.may_write()?;
         let export = self.promoted().await;
+        let _write = export.pause.begin_write();
         let started = export.world().now();
         let bytes = u64::try_from(data.len()).expect("usize fits u64");
         export.keep_pace(bytes).await;
@@ -230,6 +237,7 @@ impl<W: World> BlockDevice for Connection<W> {
     async fn zero(&self, at: u64, len: u64, fua: Fua) -> Result<(), IoError> {
         self.may_write()?;
         let export = self.promoted().await;
+        let _write = export.pause.begin_write();
         let started = export.world().now();
         export.keep_pace(0).await;
         let outcome = export.zero(at, len, fua).await;

@@ -33,6 +33,14 @@ impl<W: World> Default for Fellows<W> {
     }
 }
 
+/// The exports that a request about a member of a group applies to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Scope {
+    #[default]
+    Group,
+    Member,
+}
+
 /// Links the exports of a group to each other.
 pub(super) fn bind<W: World>(exports: &[Rc<Export<W>>]) {
     if exports.len() == 1 {
@@ -51,6 +59,13 @@ impl<W: World> Export<W> {
         match self.fellows.0.get() {
             Some(all) => all.iter().filter_map(Weak::upgrade).collect(),
             None => vec![Rc::clone(self)],
+        }
+    }
+
+    pub(crate) fn within(self: &Rc<Self>, scope: Scope) -> Vec<Rc<Self>> {
+        match scope {
+            Scope::Group => self.together(),
+            Scope::Member => vec![Rc::clone(self)],
         }
     }
 
@@ -94,6 +109,11 @@ pub(crate) struct Door {
 }
 
 impl Door {
+    /// Prepares to open one of the locked names, whose group is not known yet. Keeps all locks.
+    pub(crate) fn narrow_to(&mut self, name: &str) {
+        self.together = vec![name.to_owned()];
+    }
+
     pub(crate) fn together(&self) -> &[String] {
         &self.together
     }

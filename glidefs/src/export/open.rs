@@ -25,6 +25,7 @@ use world::World;
 use super::context::ShardContext;
 use super::context::lazy_bucket::Asked;
 use super::document::owner_text;
+use super::group::Scope;
 use super::group::bind;
 use super::prefetch::boot;
 use super::read::fork_base::Base;
@@ -477,7 +478,12 @@ impl<W: World> ShardContext<W> {
         let before = members.asked().root();
         let force = options.force;
         let force = force.filter(|_| owned_elsewhere(&before.owner, self.owner.cache));
-        let taken = members.take(&self.owner, nonce, force, options.generation);
+        let generation = |name: &str| {
+            options
+                .generation
+                .filter(|_| options.scope == Scope::Group || name == before.name)
+        };
+        let taken = members.take_placed(&self.owner, nonce, force, &generation);
         let taken = Box::pin(taken).await;
         let roots = match taken {
             Ok(_) => {

@@ -176,7 +176,7 @@ impl<W: World> Registry<W> {
 
     /// Extends `door` to the locks of all members of a group. Returns false if it had to wait, in which case the caller
     /// must reread any state.
-    async fn widen(&self, door: &mut Door, names: &[String]) -> bool {
+    pub(crate) async fn widen(&self, door: &mut Door, names: &[String]) -> bool {
         door.together = names.to_vec();
         let lacking = names.iter().filter(|name| !door.names.contains(name));
         let lacking: Vec<String> = lacking.cloned().collect();

@@ -265,6 +265,10 @@ impl SyncRequests {
         self.wake.notify_one();
     }
 
+    pub(crate) fn cancel_leave(&self) {
+        self.leave.set(false);
+    }
+
     pub(crate) fn is_leaving(&self) -> bool {
         self.leave.get()
     }

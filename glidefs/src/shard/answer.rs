@@ -18,6 +18,7 @@ use crate::control::{
     PlacementRequest, PutDocument, Reply, Request, ServerDocument,
 };
 use crate::export::document::{of_export, of_parts, owner_text, to_limits};
+use crate::export::group::Scope::Group;
 use crate::export::group::{self, Door};
 use crate::export::open::confirm::confirm;
 use crate::export::open::decide::Seen;
@@ -162,7 +163,8 @@ async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request) {
         }
         Request::Begin(wanted, reply) => send(reply, background::run(registry, wanted)),
         Request::Promote(name, how, reply) => {
-            send(reply, promote::run(registry, &name, &how, Refuse).await);
+            let promoted = promote::run(registry, &name, &how, Refuse, Group);
+            send(reply, promoted.await);
         }
         Request::Placement(request) => Box::pin(placement::perform(registry, request)).await,
         Request::Snapshots(name, reply) => send(reply, snapshots::list(registry, &name).await),
@@ -170,10 +172,11 @@ async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request) {
             send(reply, snapshots::get(registry, &name, &snapshot).await);
         }
         Request::TakeSnapshot(name, wanted, reply) => {
-            send(reply, snapshots::take(registry, &name, wanted).await);
+            send(reply, snapshots::take(registry, &name, wanted, Group).await);
         }
         Request::DeleteSnapshot(name, snapshot, reply) => {
-            send(reply, snapshots::delete(registry, &name, &snapshot).await);
+            let deleted = snapshots::delete(registry, &name, &snapshot, Group);
+            send(reply, deleted.await);
         }
         Request::RenewData(name, wanted, reply) => {
             send(reply, renew::run(registry, &name, wanted).await);
@@ -407,7 +410,7 @@ pub(super) async fn leave<W: World>(registry: &Registry<W>, export: &Rc<Export<W
 
 /// Fails if the export or another member of its group has clients. The error includes every member's status.
 pub(super) fn check_unused<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
-    if !export.is_used() {
+    if !export.is_used() || export.pause.is_set() {
         return Ok(());
     }
     if export.clients.count() > 0 {

@@ -28,6 +28,7 @@ use crate::control::{
 use crate::export::Role;
 use crate::export::document::{of_export, of_parts};
 use crate::export::group::Door;
+use crate::export::group::Scope;
 use crate::export::registry::{Registry, check_name};
 use crate::operations::running;
 
@@ -650,7 +651,7 @@ async fn take_snapshot<W: World>(
         return taken.ok_or_else(|| not_formed(&view));
     }
     // A snapshot of one member snapshots the whole group.
-    let taken = Box::pin(snapshots::take(registry, &first, wanted)).await?;
+    let taken = Box::pin(snapshots::take(registry, &first, wanted, Scope::Group)).await?;
     let listed = Box::pin(listed_as(registry, &view, &taken.id)).await?;
     listed.ok_or_else(|| {
         let text = format!(

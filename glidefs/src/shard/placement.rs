@@ -16,6 +16,7 @@ use crate::control::{
 };
 use crate::export::Role;
 use crate::export::document::{of_export, owner_text};
+use crate::export::group::Scope;
 use crate::export::open::options::{IfJournalLost, OpenOptions};
 use crate::export::prefetch::residency;
 use crate::export::registry::{Registry, check_name};
@@ -52,9 +53,13 @@ pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Place
         PlacementRequest::Space(name, reply) => {
             send(reply, super::space::report(registry, &name).await);
         }
+        PlacementRequest::Member(name, request) => {
+            Box::pin(super::members::perform(registry, &name, request)).await;
+        }
         PlacementRequest::Detach(name, reply) => send(reply, detach(registry, &name).await),
         PlacementRequest::PromoteWithoutJournal(name, how, reply) => {
-            let promoted = super::promote::run(registry, &name, &how, IfJournalLost::Continue);
+            let promoted =
+                super::promote::run(registry, &name, &how, IfJournalLost::Continue, Scope::Group);
             send(reply, Box::pin(promoted).await);
         }
         PlacementRequest::AcceptLossWithoutJournal(name, how, reply) => {

@@ -11,6 +11,7 @@ use super::answer::{Answer, conflict, open, refusal, unavailable, wait_for};
 use crate::control::{ControlError, ControlErrorKind, ExportDocument, PromoteDocument};
 use crate::export::context::ShardContext;
 use crate::export::document::{cut_text, of_export, owner_text};
+use crate::export::group::Scope;
 use crate::export::open::options::{Floor, IfJournalLost, OpenOptions, Purpose, outdated};
 use crate::export::registry::Registry;
 use crate::export::{Export, Role};
@@ -24,6 +25,7 @@ pub(super) async fn run<W: World>(
     name: &str,
     how: &PromoteDocument,
     if_journal_lost: IfJournalLost,
+    scope: Scope,
 ) -> Answer<ExportDocument> {
     if how.force && how.expected_epoch.is_none() {
         let text = "`force` needs `expected_epoch`: the current owner's epoch, as shown by `glidefs export get`";
@@ -38,6 +40,7 @@ pub(super) async fn run<W: World>(
         },
         purpose: Purpose::Promote,
         if_journal_lost,
+        scope,
         ..OpenOptions::default()
     };
     let mut export = attempt(registry, name, options).await?;
@@ -66,7 +69,7 @@ async fn attempt<W: World>(
     }
     if export.role() == Role::ReadWrite {
         if let Some(generation) = options.generation {
-            publish_generation(&export, generation).await?;
+            publish_generation(&export, generation, options.scope).await?;
         }
         for member in export.together() {
             registry.move_readers_to(&member);
@@ -111,7 +114,11 @@ fn still_owned<W: World>(export: &Rc<Export<W>>, expected: Option<Epoch>) -> Con
 }
 
 /// Returns once the root holds the generation. From then on every node refuses an older one.
-async fn publish_generation<W: World>(export: &Rc<Export<W>>, generation: u64) -> Answer<()> {
+async fn publish_generation<W: World>(
+    export: &Rc<Export<W>>,
+    generation: u64,
+    scope: Scope,
+) -> Answer<()> {
     let Some(root) = export.root() else {
         let text = "the volume is not published yet, or the store has been unreachable since startup; try again";
         return Err(unavailable(format!("`{}`: {text}", export.name())));
@@ -123,7 +130,7 @@ async fn publish_generation<W: World>(export: &Rc<Export<W>>, generation: u64) -
         return Ok(());
     }
     let failures = export.orders.failures();
-    for member in export.together() {
+    for member in export.within(scope) {
         member.orders.place(generation);
     }
     let published = wait_for(export, failures, || export.orders.generation().is_none());

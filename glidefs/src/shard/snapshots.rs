@@ -1,5 +1,5 @@
 //! Takes, lists and deletes snapshots on request. A request for one member of a group applies to all members, in a
-//! single publish (rule 30).
+//! single publish (rule 30), unless its scope is that member.
 
 use std::rc::Rc;
 
@@ -16,6 +16,7 @@ use crate::control::{
     ControlError, ControlErrorKind, PruneQuery, SnapshotDocument, TakeSnapshotDocument,
 };
 use crate::export::document::{of_export, owner_text};
+use crate::export::group::Scope;
 use crate::export::open::decide::Seen;
 use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
@@ -52,6 +53,7 @@ pub(super) async fn take<W: World>(
     registry: &Registry<W>,
     name: &str,
     wanted: TakeSnapshotDocument,
+    scope: Scope,
 ) -> Answer<SnapshotDocument> {
     let world = registry.context().world.clone();
     let asked = wanted.name.clone();
@@ -66,12 +68,16 @@ pub(super) async fn take<W: World>(
         Some(request) => id_of_request(name, asked.as_deref(), &request)?,
         None => Id(world.random_id()),
     };
+    let id = match scope {
+        Scope::Group => id,
+        Scope::Member => SnapshotChange::member_id(id),
+    };
     if let Some(found) = listed(&export).iter().find(|it| it.id == id) {
         return Ok(document(name, found));
     }
-    let all = export.together();
+    let all = export.within(scope);
     all.iter().try_for_each(|it| check_room(it, &snapshot))?;
-    check_room_of_all(&all)?;
+    check_room_of_all(&export.together())?;
     let change = SnapshotChange::Take {
         id,
         name: snapshot.clone(),
@@ -133,6 +139,7 @@ pub(super) async fn delete<W: World>(
     registry: &Registry<W>,
     name: &str,
     snapshot: &str,
+    scope: Scope,
 ) -> Answer<SnapshotDocument> {
     let export = writable(registry, name, CHANGES).await?;
     let before = listed(&export);
@@ -145,7 +152,7 @@ pub(super) async fn delete<W: World>(
         return Err(ControlError::new(ControlErrorKind::Conflict, text));
     }
     let change = SnapshotChange::Drop { id: found.id };
-    carry_out(&export.together(), vec![change]).await?;
+    carry_out(&export.within(scope), vec![change]).await?;
     Ok(document(name, found))
 }
 

@@ -305,7 +305,7 @@ impl<W: World> Syncer<W> {
             });
         }
         self.upload_all(attempt, &cuts).await?;
-        if attempt.state == VolumeState::Detached {
+        if attempt.state == VolumeState::Detached && !self.export().pause.is_set() {
             self.lay_out(attempt).await;
         }
         Ok(())
@@ -568,7 +568,9 @@ fn change<W: World>(attempt: &Attempt<W>, part: &Part<W>, ours: &[Id]) -> Publis
 /// deferred while any member's cut lacks a write that was acknowledged before the request.
 fn of_all(mut due: Vec<Vec<SnapshotChange>>) -> Vec<Vec<SnapshotChange>> {
     let is_of_one = |change: &SnapshotChange| match change {
-        SnapshotChange::Take { name, .. } => is_of_fork(name),
+        SnapshotChange::Take { name, id } => {
+            is_of_fork(name) || *id == SnapshotChange::member_id(*id)
+        }
         SnapshotChange::Drop { .. } => true,
     };
     let all = due.clone();

@@ -121,6 +121,9 @@ impl<W: World> Member<W> {
 
     /// When this member may detach, or `None` while it is in use.
     pub(super) fn leave_at(&self, is_ordered: bool) -> Option<Instant> {
+        if is_ordered && self.export.pause.is_complete() {
+            return Some(Instant::default());
+        }
         let since = self.export.clients.none_since()?;
         if is_ordered || self.export.clients.is_handed_over() {
             return Some(since);

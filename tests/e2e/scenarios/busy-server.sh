@@ -17,11 +17,14 @@ stop_server
 step 'a server without a token warns, and refuses a rebound name'
 start_store
 curl -fsS -X POST 'http://127.0.0.1:9000/test-control/faults?one_write_per_second=1'
-configure ''
+configure 'servers.api.allowed_hosts = ["proxy.example"]'
 glidefs check 2>&1 | grep 'the API has no token'
+curl -fsS -X POST 'http://127.0.0.1:9000/test-control/faults?denies_deletes=1'
+glidefs check 2>&1 | grep 'cannot delete objects'
+curl -fsS -X POST 'http://127.0.0.1:9000/test-control/faults?denies_deletes=0'
 start_server
 grep 'the API has no token' "$LOG"
-for host in localhost:8080 '[::1]' node; do curl -fsS -H "Host: $host" "$API/exports"; done
+for host in localhost:8080 '[::1]' node Proxy.example:443; do curl -fsS -H "Host: $host" "$API/exports"; done
 refuses 403 curl -fsS -H 'Host: rebound.example:8080' "$API/exports"
 
 step 'bursts succeed despite the throttling'

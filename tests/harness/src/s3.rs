@@ -75,6 +75,8 @@ pub struct Faults {
     pub creates_absent: AtomicBool,
     /// A PUT with If-Match is refused whatever it says: so it is behind a proxy that changes ETags.
     pub refuses_if_match: AtomicBool,
+    /// The credentials lack the permission to delete.
+    pub denies_deletes: AtomicBool,
     requests: AtomicU64,
 }
 
@@ -91,6 +93,7 @@ impl Faults {
             "one_write_per_second" => self
                 .one_write_per_second
                 .store(value != 0, Ordering::SeqCst),
+            "denies_deletes" => self.denies_deletes.store(value != 0, Ordering::SeqCst),
             "outage" => self.outage.store(value != 0, Ordering::SeqCst),
             "delay_ms" => self.delay_ms.store(value, Ordering::SeqCst),
             "before_every" => self.before_every.store(value, Ordering::SeqCst),

@@ -1,5 +1,7 @@
 //! Options for opening a volume, and their validation against its current state.
 
+use crate::export::group::Scope;
+
 use blockcache::{Epoch, Seq};
 use glidefs_nbd::device::ConnectError;
 use glidefs_volume::RootView;
@@ -13,6 +15,8 @@ pub(crate) struct OpenOptions {
     pub(crate) force: Option<Epoch>,
     /// The orchestrator's placement generation (rule 19).
     pub(crate) generation: Option<u64>,
+    /// The members that get the generation.
+    pub(crate) scope: Scope,
     pub(crate) floor: Floor,
     pub(crate) purpose: Purpose,
     /// Advertise the export as writable even if another node owns the volume, because it is prepared.

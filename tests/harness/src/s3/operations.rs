@@ -114,6 +114,9 @@ impl S3 for Endpoint {
         if input.if_match.is_some() {
             return Err(s3_error!(NotImplemented, "deletes have no conditions"));
         }
+        if self.faults.denies_deletes.load(SeqCst) {
+            return Err(s3_error!(AccessDenied));
+        }
         self.perform(Operation::Delete, &input.key, |it| {
             it.delete(&input.key).map_err(failed)
         })
@@ -127,6 +130,9 @@ impl S3 for Endpoint {
         request: S3Request<DeleteObjectsInput>,
     ) -> S3Result<S3Response<DeleteObjectsOutput>> {
         check_bucket(&request.input.bucket)?;
+        if self.faults.denies_deletes.load(SeqCst) {
+            return Err(s3_error!(AccessDenied));
+        }
         let named = request.input.delete.objects;
         let first = named.first().ok_or_else(|| s3_error!(MalformedXML))?;
         let delete = |objects: &mut Objects| {

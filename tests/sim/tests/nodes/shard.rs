@@ -11,6 +11,8 @@ mod many_exports;
 mod node;
 #[path = "shard/orders.rs"]
 mod orders;
+#[path = "shard/regroup.rs"]
+mod regroup;
 #[path = "shard/shared_cache.rs"]
 mod shared_cache;
 #[path = "shard/sleeping_space.rs"]

@@ -20,9 +20,8 @@ async fn detach(node: &Node, name: &str) -> ExportDocument {
 }
 
 /// Leaves the first quarter of each of 32 MiB, so that no segment is entirely dead.
-async fn trim_and_sleep(sim: &Sim) -> Node {
-    let node = small_node(sim, "a").await;
-    let device = fill(&node, "vm", 32, 1).await;
+async fn trim(node: &Node) {
+    let device = fill(node, "vm", 32, 1).await;
     for at in 0..32 {
         device
             .zero(at * MIB + MIB / 4, MIB / 4 * 3, Fua::No)
@@ -30,7 +29,12 @@ async fn trim_and_sleep(sim: &Sim) -> Node {
             .unwrap();
     }
     drop(device);
-    detach(&node, "vm").await;
+    detach(node, "vm").await;
+}
+
+async fn trim_and_sleep(sim: &Sim) -> Node {
+    let node = small_node(sim, "a").await;
+    trim(&node).await;
     node
 }
 
@@ -168,6 +172,35 @@ fn a_purge_at_any_step_succeeds_and_leaves_nothing() {
             purge(&node, "vm", None).await.unwrap();
             sim.sleep(Duration::from_secs(120)).await;
             assert_eq!(stored_mib(&sim), 0, "step {step}");
+        });
+    }
+}
+
+#[test]
+fn a_restore_or_a_new_group_at_any_step_succeeds() {
+    for step in 0..24 {
+        simulate(step, |sim| async move {
+            let node = small_node(&sim, "a").await;
+            node.put("log", 1.0).await.unwrap();
+            node.put("vm", 1.0).await.unwrap();
+            node.snapshot("vm", "empty").await;
+            trim(&node).await;
+            after_changes(&sim, step / 2).await;
+            if step % 2 == 0 {
+                let wanted = RestoreDocument {
+                    snapshot: "empty".to_owned(),
+                    before: None,
+                    request_id: None,
+                };
+                node.restore("vm", wanted).await.unwrap();
+                assert_eq!(
+                    stamp(&small_node(&sim, "b").await.connect("vm").await.unwrap(), 0).await,
+                    0
+                );
+            } else {
+                regroup::regroup(&node, &["vm", "log"]).await.unwrap();
+                wakes_intact(&node).await;
+            }
         });
     }
 }
