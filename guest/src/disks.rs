@@ -3,30 +3,35 @@
 use std::ffi::{CStr, CString};
 use std::fs::{self, File};
 use std::io::{self, Seek as _, SeekFrom};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
+use serde::Serialize;
 
+use crate::format;
 use crate::{about, kernel};
 
-/// The volumes that the VM booted with. It is deleted once they are mounted.
+/// The source of the empty, read-only filesystem that stands in for a volume, so that its data cannot go to the root disk.
+const PLACEHOLDER: &CStr = c"blixard-unmounted";
+/// The volumes that the VM booted with and has not mounted yet.
 const PENDING: &str = "/run/blixard/mounts.json";
-/// Holds `mkfs.ext4` in the `base` image and in OCI images.
-const TOOLS: &str = "/.blixard/tools";
+
 /// The kernel takes a moment to see a disk that was just attached or grown.
 const APPEAR_WAIT_MAX: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const SCAN_BYTES: u64 = 1 << 20;
+
 /// Each with its mount options. Zeroing unused inode tables would add 1.6% of the volume's size in writes.
 const FILESYSTEMS: [(&CStr, &CStr); 3] =
     [(c"ext4", c"noinit_itable"), (c"xfs", c""), (c"btrfs", c"")];
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Disk {
+    /// An older host sends only `name`.
+    volume: Option<String>,
     name: String,
     /// `None` if the hypervisor gives its disks no serial number.
     serial: Option<String>,
@@ -45,30 +50,47 @@ struct Mount {
 }
 
 pub(crate) fn mount_pending() -> io::Result<()> {
-    match fs::read_to_string(PENDING) {
-        Ok(disks) => mount_all(&disks).and_then(|()| fs::remove_file(PENDING)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
+    let _lock = lock();
+    let mut errors = Vec::new();
+    retain_pending(|disk| {
+        let mounted = for_each(std::slice::from_ref(disk), Disk::mount_and_grow);
+        mounted
+            .map_err(|error| {
+                errors.push(error.to_string());
+                disk.block_path()
+                    .unwrap_or_else(|error| errors.push(format!("{}: {error}", disk.path)));
+            })
+            .is_err()
+    })?;
+    match errors.is_empty() {
+        true => Ok(()),
+        false => Err(io::Error::other(errors.join(". "))),
+    }
+}
+
+/// The host and the workload's supervisor both retry a failed mount.
+fn lock() -> Option<File> {
+    File::open("/dev").ok().filter(|it| it.lock().is_ok())
+}
+
+fn retain_pending(is_pending: impl FnMut(&Disk) -> bool) -> io::Result<()> {
+    let mut disks: Vec<Disk> = match fs::read(PENDING) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        text => serde_json::from_slice(&text?)?,
+    };
+    disks.retain(is_pending);
+    match disks.is_empty() {
+        true => fs::remove_file(PENDING),
+        false => fs::write(PENDING, serde_json::to_vec(&disks)?),
     }
 }
 
 /// `disks` is a JSON list, with parent directories first.
 pub(crate) fn mount_all(disks: &str) -> io::Result<()> {
+    let _lock = lock();
     for_each(
         &serde_json::from_str::<Vec<Disk>>(disks)?,
-        |disk, device| {
-            if mounts_of(device)?
-                .iter()
-                .all(|it| fs::canonicalize(&disk.path).ok().as_deref() != Some(it.target.as_ref()))
-            {
-                disk.mount(device)?;
-            }
-            // A filesystem that cannot grow is still usable.
-            grow(device).unwrap_or_else(|error| {
-                eprintln!("blixard-guest: cannot grow {}: {error}", disk.path);
-            });
-            Ok(())
-        },
+        Disk::mount_and_grow,
     )
 }
 
@@ -83,7 +105,10 @@ pub(crate) fn unmount_all(disks: &str) -> io::Result<()> {
     let mut disks: Vec<Disk> = serde_json::from_str(disks)?;
     // A disk that failed to grow can still be detached.
     disks.iter_mut().for_each(|it| it.size_bytes = 0);
-    for_each(&disks, |_, device| {
+    let _lock = lock();
+    for_each(&disks, |disk, device| {
+        disk.unblock_path()?;
+        retain_pending(|it| it.path != disk.path)?;
         for mount in mounts_of(device)?.into_iter().rev() {
             match kernel::unmount(&CString::new(&*mount.target)?) {
                 // Already unmounted along with another mount.
@@ -100,12 +125,14 @@ pub(crate) fn unmount_all(disks: &str) -> io::Result<()> {
     })
 }
 
+/// One failure does not stop the others.
 fn for_each(disks: &[Disk], action: impl Fn(&Disk, &Path) -> io::Result<()>) -> io::Result<()> {
-    disks.iter().try_for_each(|disk| {
+    let outcomes = Vec::from_iter(disks.iter().map(|disk| {
         disk.find()
             .and_then(|device| action(disk, &device))
-            .map_err(about(&format!("volume `{}`", disk.name)))
-    })
+            .map_err(about(&format!("volume `{}`", disk.name())))
+    }));
+    outcomes.into_iter().collect()
 }
 
 impl Disk {
@@ -139,80 +166,102 @@ impl Disk {
         ))
     }
 
-    /// Mounts the disk, formatting it if blank. A marker file on the root disk distinguishes an interrupted format from
-    /// user data.
-    fn mount(&self, device: &Path) -> io::Result<()> {
-        fs::create_dir_all(&self.path).map_err(about(&self.path))?;
-        let (seed, marker) = (
-            fs::metadata(&self.path)?,
-            PathBuf::from(format!("/.blixard-formatting-{}", self.name)),
-        );
-        let is_blank = is_blank(&File::open(device)?, self.is_new)?;
-        if is_blank || marker.exists() && !has_ext4_signature(device) {
-            File::create(&marker)?.sync_all()?;
-            File::open("/")?.sync_all()?;
-            eprintln!(
-                "blixard: formatting volume `{}` for {}",
-                self.name, self.path
-            );
-            let mkfs = Some(Path::new(TOOLS).join("mkfs.ext4")).filter(|it| it.exists());
-            let options =
-                "-q -F -b 4096 -I 256 -i 16384 -m 0 -E lazy_itable_init=1,lazy_journal_init=1 -d"
-                    .split(' ');
-            run(Command::new(mkfs.unwrap_or("mkfs.ext4".into()))
-                .args(options)
-                .arg(&self.path)
-                .arg(device))?;
-        }
-        let (source, target) = (
-            CString::new(device.as_os_str().as_encoded_bytes())?,
-            CString::new(&*self.path)?,
-        );
-        let mut attempts = FILESYSTEMS
+    fn name(&self) -> &str {
+        self.volume.as_ref().unwrap_or(&self.name)
+    }
+
+    fn is_mounted_from(&self, source: &Path) -> io::Result<bool> {
+        let path = fs::canonicalize(&self.path).ok();
+        Ok(mounts_of(source)?
             .iter()
-            .map(|(kind, options)| kernel::mount(&source, &target, kind, libc::MS_SILENT, options));
-        let is_other_kind =
-            |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENODEV));
-        attempts.find(|it| !it.as_ref().is_err_and(is_other_kind)).unwrap_or_else(|| {
-            Err(io::Error::other("it has data, but no filesystem that this guest can mount, so it is left unchanged; attach it without a path"))
-        })?;
-        if marker.exists() {
-            // PostgreSQL and MySQL refuse to initialize a directory that is not empty.
-            fs::remove_dir(Path::new(&self.path).join("lost+found")).ok();
-            std::os::unix::fs::chown(&self.path, Some(seed.uid()), Some(seed.gid()))?;
-            fs::set_permissions(&self.path, seed.permissions())?;
-            File::open(&self.path)?.sync_all()?;
-            fs::remove_file(marker)?;
-            File::open("/")?.sync_all()?;
+            .any(|it| path.as_deref() == Some(it.target.as_ref())))
+    }
+
+    fn is_blocked(&self) -> io::Result<bool> {
+        self.is_mounted_from(Path::new(&*PLACEHOLDER.to_string_lossy()))
+    }
+
+    fn block_path(&self) -> io::Result<()> {
+        if self.is_blocked()? {
+            return Ok(());
         }
+        fs::create_dir_all(&self.path)?;
+        kernel::mount(
+            PLACEHOLDER,
+            &CString::new(&*self.path)?,
+            c"tmpfs",
+            libc::MS_RDONLY,
+            c"",
+        )
+    }
+
+    fn unblock_path(&self) -> io::Result<()> {
+        match self.is_blocked()? {
+            true => kernel::unmount(&CString::new(&*self.path)?),
+            false => Ok(()),
+        }
+    }
+
+    fn mount_and_grow(&self, device: &Path) -> io::Result<()> {
+        if !self.is_mounted_from(device)? {
+            self.mount(device)?;
+        }
+        // A filesystem that cannot grow is still usable.
+        grow(device)
+            .unwrap_or_else(|error| eprintln!("blixard-guest: cannot grow {}: {error}", self.path));
         Ok(())
     }
-}
 
-/// Whether the disk has only zeros. For a new volume, both ends are enough.
-fn is_blank(mut disk: &File, is_new: bool) -> io::Result<bool> {
-    let (bytes, zeros) = (disk.seek(SeekFrom::End(0))?, vec![0; 1 << 20]);
-    let mut buffer = zeros.clone();
-    for at in (0..bytes)
-        .step_by(zeros.len())
-        .filter(|at| !is_new || *at == 0 || at + 2 * SCAN_BYTES > bytes)
-    {
-        let len = usize::try_from((bytes - at).min(SCAN_BYTES)).map_err(io::Error::other)?;
-        disk.read_exact_at(&mut buffer[..len], at)?;
-        if buffer != zeros {
-            return Ok(false);
+    /// Mounts the disk, formatting it if blank. A placeholder stays until the disk is known to work.
+    fn mount(&self, device: &Path) -> io::Result<()> {
+        fs::create_dir_all(&self.path).map_err(about(&self.path))?;
+        let (path, is_blocked) = (Path::new(&self.path), self.is_blocked()?);
+        let content = format::inspect(&File::open(device)?, self.is_new)?;
+        if content != format::Content::Data {
+            if is_blocked {
+                return Err(io::Error::other(
+                    "it could not be formatted; see the console log, then restart the VM",
+                ));
+            }
+            let seed = fs::metadata(path)?;
+            if content == format::Content::Blank {
+                eprintln!(
+                    "blixard: formatting volume `{}` for {}",
+                    self.name(),
+                    self.path
+                );
+                format::begin(device, path)?;
+            }
+            let target = mount_at(device, path)?;
+            // PostgreSQL and MySQL refuse to initialize a directory that is not empty.
+            fs::remove_dir(path.join("lost+found")).ok();
+            std::os::unix::fs::chown(path, Some(seed.uid()), Some(seed.gid()))?;
+            fs::set_permissions(path, seed.permissions())?;
+            kernel::unmount(&target)?;
+            format::finish(device)?;
+        } else if is_blocked {
+            kernel::unmount(&mount_at(device, path)?)?;
+            self.unblock_path()?;
         }
+        mount_at(device, path).map(drop)
     }
-    Ok(true)
 }
 
-/// `mkfs.ext4` writes the superblock last.
-fn has_ext4_signature(device: &Path) -> bool {
-    let mut magic = [0; 2];
-    File::open(device)
-        .and_then(|it| it.read_exact_at(&mut magic, 1080))
-        .is_err()
-        || magic == [0x53, 0xef]
+fn mount_at(device: &Path, path: &Path) -> io::Result<CString> {
+    let (source, target) = (
+        CString::new(device.as_os_str().as_encoded_bytes())?,
+        CString::new(path.as_os_str().as_encoded_bytes())?,
+    );
+    let mut attempts = FILESYSTEMS
+        .iter()
+        .map(|(kind, options)| kernel::mount(&source, &target, kind, libc::MS_SILENT, options));
+    let is_other_kind =
+        |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENODEV));
+    let unknown = "it has data, but no filesystem that this guest can mount, so it is left unchanged; attach it without a path";
+    attempts
+        .find(|it| !it.as_ref().is_err_and(is_other_kind))
+        .unwrap_or_else(|| Err(io::Error::other(unknown)))?;
+    Ok(target)
 }
 
 /// Grows the filesystems that are mounted from the disk. Partitions need `growpart`, which cloud images have.
@@ -272,7 +321,7 @@ fn size(device: &Path) -> io::Result<u64> {
     File::open(device)?.seek(SeekFrom::End(0))
 }
 
-fn run(command: &mut Command) -> io::Result<()> {
+pub(crate) fn run(command: &mut Command) -> io::Result<()> {
     let output = command
         .stdin(Stdio::null())
         .output()
@@ -282,22 +331,5 @@ fn run(command: &mut Command) -> io::Result<()> {
         false => Err(io::Error::other(
             String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         )),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_byte_anywhere_keeps_a_disk_from_being_formatted() {
-        let bytes = 5 * SCAN_BYTES + 512;
-        for (at, is_new) in [(0, true), (bytes - 1, true), (2 * SCAN_BYTES, false)] {
-            let disk = tempfile::tempfile().unwrap();
-            disk.set_len(bytes).unwrap();
-            assert!(is_blank(&disk, is_new).unwrap());
-            disk.write_all_at(&[1], at).unwrap();
-            assert!(!is_blank(&disk, is_new).unwrap(), "{at}");
-        }
     }
 }

@@ -4,6 +4,7 @@
 
 mod disks;
 mod exec;
+mod format;
 mod freeze;
 mod function;
 mod kernel;
