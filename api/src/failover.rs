@@ -186,6 +186,9 @@ pub struct VmStatus {
     /// One line for each failover, until an operator restores or dismisses its writes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub salvage: Vec<String>,
+    /// What puts the VM's data at risk, such as a volume that is not mounted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload: Option<Box<crate::workload::Workload>>,
 }
@@ -195,6 +198,7 @@ impl From<VmDocument> for VmStatus {
         Self {
             vm,
             salvage: Vec::new(),
+            warnings: Vec::new(),
             workload: None,
         }
     }

@@ -79,6 +79,9 @@ pub struct RestorePoint {
 pub struct PointRestored {
     pub vm: Option<Name>,
     pub volumes: Vec<Name>,
+    /// How the VM differs from the saved one, such as a port that was taken meanwhile.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// The query parameters of a delete.

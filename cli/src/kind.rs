@@ -73,11 +73,20 @@ impl Kind {
         if context.node.namespace.is_some() || !self.0.is_namespaced {
             return Ok(context.clone());
         }
-        Ok(context.within(
-            self.find(context, name)
-                .await?
-                .and_then(|it| it["namespace"].as_str()?.parse().ok()),
-        ))
+        let home: Option<Name> = self
+            .find(context, name)
+            .await?
+            .and_then(|it| it["namespace"].as_str()?.parse().ok());
+        if home
+            .as_ref()
+            .is_some_and(|it| it.as_str() != blixard_api::namespace::DEFAULT)
+        {
+            // The server refuses this if the name may mean a resource that was deleted from another namespace.
+            context
+                .ask::<Value>(Method::GET, &format!("{}/{name}", self.path()), None)
+                .await?;
+        }
+        Ok(context.within(home))
     }
 
     /// Keeps the items with this name.
@@ -99,6 +108,7 @@ impl Kind {
 
     pub(crate) async fn delete(&self, context: &Context, name: &Name) -> Ended {
         let context = &self.locate(context, name).await?;
+        self.announce_deletion(context, name);
         context
             .change::<Done>(
                 Method::DELETE,
@@ -111,6 +121,21 @@ impl Kind {
             return context.print(&Value::Null, &format!("{} {name}: deleted", self.0.name));
         }
         self.report(context, name, "deleted").await
+    }
+
+    /// `context` is in the resource's namespace.
+    pub(crate) fn announce_deletion(&self, context: &Context, name: &Name) {
+        let default = (!self.0.may_be_global).then_some(blixard_api::namespace::DEFAULT);
+        if let Some(home) = context
+            .node
+            .namespace
+            .as_ref()
+            .map(Name::as_str)
+            .or(default)
+            .filter(|_| self.0.is_namespaced)
+        {
+            output::notice(&format!("Deleting `{name}` in namespace `{home}`."));
+        }
     }
 
     pub(crate) async fn find(

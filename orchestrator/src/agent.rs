@@ -7,11 +7,13 @@ pub(crate) mod cache_report;
 pub(crate) mod conditions;
 mod devices;
 mod disks;
+mod grouping;
 pub mod guard;
 pub(crate) mod holds;
 pub(crate) mod hotplug;
 pub mod idle;
 mod images;
+mod instance;
 pub(crate) mod memory_volume;
 pub(crate) mod migration;
 pub mod plan;
@@ -55,6 +57,7 @@ pub struct Agent<H, D> {
     /// One task saves salvage at a time.
     pub(crate) salvaging: tokio::sync::Semaphore,
     pub(crate) holds: holds::Holds,
+    pub(crate) guests: crate::guest::Guests,
     /// Holds this node's copies of the images' kernels and initrds.
     pub(crate) images_dir: std::path::PathBuf,
     /// One download into `images_dir` at a time.
@@ -73,9 +76,24 @@ struct Memory {
     pressed_at: Option<Instant>,
     /// Since when a VM that this node owns has been unresponsive or waiting for its migrated memory.
     unheard_since: Option<Instant>,
+    status: Option<Status>,
     failed_at: Option<Instant>,
     /// Non-retryable failures since the last successful step, such as a refusal to release a disk.
     refusals: u32,
+}
+
+impl Memory {
+    fn observe(&mut self, vm: &Vm, actual: Option<&VmInstance>) {
+        let waits = actual.is_some_and(|it| matches!(it.status, Status::Incoming | Status::Silent));
+        // The time for which a hypervisor stalled does not count against its incoming memory.
+        let status = actual.map(|it| it.status);
+        let is_same = std::mem::replace(&mut self.status, status) == status;
+        let since = self
+            .unheard_since
+            .filter(|_| is_same)
+            .unwrap_or_else(Instant::now);
+        self.unheard_since = (waits && vm.moving.is_none()).then_some(since);
+    }
 }
 
 /// An export counts a killed client as connected for a few seconds. More refusals than this are treated as permanent.
@@ -157,11 +175,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                         if busy.contains(&name) || self.holds.contains(&name) {
                             continue;
                         }
-                        let waits = actual.is_some_and(|it| {
-                            matches!(it.status, Status::Incoming | Status::Silent)
-                        });
-                        let since = memory.unheard_since.unwrap_or_else(Instant::now);
-                        memory.unheard_since = (waits && vm.moving.is_none()).then_some(since);
+                        memory.observe(&vm, actual);
                         if let Some(step) = self.next_step(&vm, actual, memory, held_for) {
                             if step == Step::Receive {
                                 incoming.insert(name.clone(), vm.clone());
@@ -230,17 +244,22 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             return Some(Step::End);
         }
         let is_steady = matches!(step, None | Some(Step::Tell(Found::Running)))
-            && vm.wanted == Wanted::Running
+            && matches!(vm.wanted, Wanted::Running | Wanted::Suspended)
             && vm.moving.is_none();
         let may_report = cut_off_for < plan::LEASE
             && memory
                 .failed_at
                 .is_none_or(|at| at.elapsed() >= plan::TRY_AGAIN);
+        let silent_max = if vm.wanted == Wanted::Suspended {
+            crate::hypervisor::STALL_MAX
+        } else {
+            SILENT_MAX
+        };
         let failure = actual
             .filter(|_| is_steady && may_report)
             .and_then(|actual| match actual.status {
                 Status::Runs => self.hypervisor.guest_failure(actual),
-                Status::Silent if memory.unheard_since?.elapsed() >= SILENT_MAX => {
+                Status::Silent if memory.unheard_since?.elapsed() >= silent_max => {
                     Some("the hypervisor process is not responding".to_owned())
                 }
                 _ => None,
@@ -319,7 +338,6 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let done = match Box::pin(self.try_to(&vm, actual.as_ref(), &step)).await {
             Err(StepError::Disk(error))
                 if step == Step::Start
-                    && vm.memory.is_none()
                     && self.cluster.known().look(is_broken)
                     && !self.has_instance(&name).await =>
             {
@@ -411,7 +429,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 told(Found::Stopping).await
             }
             Step::Resume => match actual {
-                Some(machine) => Ok(self.hypervisor.resume(machine).await?),
+                Some(machine) => Box::pin(self.unpause(vm, machine)).await,
                 None => Ok(()),
             },
             Step::Receive => self.receive(vm).await,
@@ -421,7 +439,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 None => Ok(()),
             },
             Step::End => match actual {
-                Some(machine) => Ok(self.hypervisor.end(machine).await?),
+                Some(machine) => Box::pin(self.kill(vm, machine)).await,
                 None => Ok(()),
             },
             Step::TakeAsOff => {

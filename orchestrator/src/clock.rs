@@ -36,6 +36,14 @@ pub(crate) fn ms_of(text: &str) -> Option<u64> {
     Some((minutes * 60 + number(second)?) * 1000 + number(ms)?)
 }
 
+/// The inverse of [`ms_of`].
+pub(crate) fn rfc3339(unix_ms: u64) -> String {
+    format!(
+        "{:.3}",
+        jiff::Timestamp::from_millisecond(unix_ms.cast_signed()).unwrap_or_default()
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

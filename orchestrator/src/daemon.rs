@@ -339,6 +339,7 @@ async fn run_agent(config: &Config, data: &Path, node: &Node) {
         disks: node.disks.clone(),
         salvage_dir: data.join("salvage"),
         salvaging: tokio::sync::Semaphore::new(1),
+        guests: node.guests.clone(),
         holds: node.holds.clone(),
         images_dir: node.images_dir.clone(),
         fetching: tokio::sync::Semaphore::new(1),

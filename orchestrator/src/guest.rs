@@ -4,6 +4,7 @@ pub(crate) mod cloud_init;
 mod health;
 mod identity;
 mod link;
+mod mounts;
 mod session;
 mod workload;
 
@@ -17,11 +18,17 @@ use crate::cluster::raft::Cluster;
 use crate::hypervisor::Hypervisor;
 use crate::network::Overlay;
 use crate::state::Phase;
+use crate::state::Vm;
 use crate::tasks::{self, Task};
 pub(crate) use link::{Link, as_root, random};
 pub(crate) use session::Session;
 
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// For an agent that is reconnecting, just after a resume or migration.
+const AGENT_WAIT_MAX: Duration = Duration::from_secs(1);
+pub(crate) const NO_AGENT: &str = "the guest agent is not running";
+const SYNC_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The links to the agents of this node's VMs. All clones share them.
 #[derive(Clone, Debug, Default)]
@@ -94,7 +101,8 @@ impl Guests {
                             tokio::time::sleep(RECONNECT_INTERVAL).await;
                         }
                     };
-                    tokio::join!(serve, Box::pin(watcher.run(&hypervisor)));
+                    let mounts = Box::pin(watcher.check_mounts());
+                    tokio::join!(serve, Box::pin(watcher.run(&hypervisor)), mounts);
                 })
             };
             tasks::reconcile(&mut tasks, wanted, start).await;
@@ -118,6 +126,39 @@ impl Guests {
         tokio::time::timeout(wait_max, connected).await.ok()?
     }
 
+    /// Makes the guest write its cached files to its disks. Records an event if it cannot.
+    pub(crate) async fn sync(&self, cluster: &Cluster, vm: &Vm) {
+        let Some(placement) = vm.placement.filter(|_| !vm.spec.disks.is_empty()) else {
+            return;
+        };
+        let may_have_agent = vm
+            .guest
+            .hardware
+            .as_ref()
+            .is_some_and(|it| it.has_cloud_init_drive)
+            || vm.guest.settings.runner.is_some();
+        let sync = Box::pin(async {
+            let link = self
+                .link(
+                    &vm.spec.name,
+                    placement.generation,
+                    AGENT_WAIT_MAX * u32::from(may_have_agent),
+                )
+                .await;
+            // Every version of the agent can freeze, and needs no program in the guest for it.
+            link.ok_or_else(|| std::io::Error::other(NO_AGENT))?
+                .open_probe(blixard_guest::protocol::Request::Freeze)
+                .await?
+                .exit_code()
+                .await
+        });
+        match tokio::time::timeout(SYNC_WAIT_MAX, sync).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => warn_unsynced(cluster, vm, &error.to_string()).await,
+            Err(_late) => warn_unsynced(cluster, vm, "it did not finish within 30 s").await,
+        }
+    }
+
     /// The VM is not idle until the result is dropped.
     pub(crate) fn keep_awake(
         &self,
@@ -139,4 +180,11 @@ impl Guests {
             .map(|((name, _), _)| name.clone())
             .collect()
     }
+}
+
+async fn warn_unsynced(cluster: &Cluster, vm: &Vm, why: &str) {
+    let what = format!(
+        "cannot sync the guest's filesystems, so recent writes may be only in its memory: {why}"
+    );
+    Box::pin(cluster.warn(&vm.spec.name, what)).await;
 }

@@ -24,6 +24,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::memory::{Capture, Paging};
 
+pub(crate) use qmp::STALL_MAX;
+
 /// A VM process on this node, possibly started by an earlier daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmInstance {
@@ -198,6 +200,11 @@ pub trait Hypervisor {
             firmware: Firmware::Bios,
             has_cloud_init_drive: false,
         }
+    }
+
+    /// The version of the snapshots that this node's Firecracker writes, as a major and a minor number.
+    async fn firecracker_snapshot_version(&self) -> Option<(u32, u32)> {
+        None
     }
 
     /// Like [`Hypervisor::start`], with further devices.

@@ -258,6 +258,24 @@ pub(crate) fn evacuation_cause(state: &State, node: NodeId, vm: &Vm) -> Option<C
     (is_stuck && elsewhere(state, vm).is_some()).then_some(Cause::Requested)
 }
 
+/// What each node lacks, if none has room to start the VM and none is about to make room.
+pub(crate) fn shortage(state: &State, vm: &Vm) -> Option<String> {
+    let mut reasons = Vec::new();
+    for (id, node) in &state.nodes {
+        match why_not(state, vm, *id)? {
+            WhyNot::Unfit(_) => return None,
+            why @ (WhyNot::Memory { .. } | WhyNot::Cpus { .. }) => {
+                if state.on(*id).any(|it| it.wanted != Wanted::Running) {
+                    return None;
+                }
+                reasons.push(format!("{}: {why}", node.name));
+            }
+            _ => {}
+        }
+    }
+    (!reasons.is_empty()).then(|| reasons.join("; "))
+}
+
 /// Why no other node can take the VM, or `None` if one can.
 pub(crate) fn stuck(state: &State, vm: &Vm) -> Option<String> {
     if let Some(why) = vm.guest.settings.migration_obstacle()

@@ -12,6 +12,7 @@
 mod absence;
 mod failover;
 mod functions;
+mod groups;
 mod host;
 mod hotplug;
 #[path = "../../tests/harness/src/linear.rs"]
@@ -566,6 +567,7 @@ async fn work(cluster: &Cluster, here: Here) {
         disks: here,
         salvage_dir: "unused".into(),
         salvaging: tokio::sync::Semaphore::new(1),
+        guests: Default::default(),
         holds: Default::default(),
         images_dir: "unused".into(),
         fetching: tokio::sync::Semaphore::new(1),

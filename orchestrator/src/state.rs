@@ -23,6 +23,7 @@ mod drill;
 mod events;
 mod failover;
 mod footprint;
+mod function_quotas;
 mod functions;
 mod grants;
 mod guests;
@@ -61,7 +62,9 @@ use std::ops::Bound;
 pub use blixard_api::resources::{Done, Event, Phase, Wanted};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-pub(crate) use archive::{ArchiveChange, Retention, Salvage, SalvageStage, archived_disk};
+pub(crate) use archive::{
+    ArchiveChange, Retention, Salvage, SalvageStage, SnapshotChange, SnapshotPlan, archived_disk,
+};
 use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use blixard_api::network::{IngressSpec, ServiceSpec};
 pub(crate) use ceph::Assignment;
@@ -85,6 +88,7 @@ pub use keys::{KeyChange, RotationPhase};
 pub use kind::Kind;
 pub(crate) use live::LiveChange;
 pub use namespaces::TenancyChange;
+pub(crate) use networks::{DEFAULT_POOL, DEFAULT_PREFIX};
 pub use networks::{Network, NetworkChange};
 pub use operations::OperationsChange;
 pub(crate) use owners::OwnerChange;
@@ -97,7 +101,7 @@ pub(crate) use usage::UsageChange;
 pub use volumes::{Access, VolumeChange, VolumeOutcome};
 
 /// The state machine's version. Entries replay under the version that they were written with. A new one applies once all nodes support it.
-pub const SCHEMA: u32 = 11;
+pub const SCHEMA: u32 = 12;
 /// The supported size of a cluster, including sleeping VMs, sandboxes and templates.
 const VMS_MAX: usize = 1_000_000;
 /// Debug assertions that scan every VM stop at this number.
@@ -183,6 +187,9 @@ pub struct State {
     /// The part of each node's memory that exists only by overcommit.
     #[serde(default, skip_serializing_if = "is_default")]
     overcommit_mb: BTreeMap<NodeId, u64>,
+    /// The resources that clients deleted last, oldest first.
+    #[serde(default, skip_serializing_if = "is_default")]
+    deletions: VecDeque<names::Deletion>,
     #[serde(skip)]
     index: Index,
     #[serde(skip)]
@@ -381,6 +388,7 @@ impl Default for State {
             ledger: Box::default(),
             checkpoints: BTreeMap::new(),
             overcommit_mb: BTreeMap::new(),
+            deletions: VecDeque::new(),
             index: Index::default(),
             totals: Box::default(),
         }
@@ -496,7 +504,10 @@ impl State {
             } => self.claim_disk(vm, *generation, disk, *is_claimed),
             Command::Image(change) => self.change_image(change, at_ms),
             Command::Network(change) => Ok(self.change_network(change)?),
-            Command::Function(change) => self.change_function(change, at_ms),
+            Command::Function(change) => {
+                self.check_aliased_quota(change)?;
+                self.change_function(change, at_ms)
+            }
             Command::Advertise { node, platform } => {
                 self.nodes.get(node).ok_or(Refused::NoNode(*node))?;
                 self.platforms.insert(*node, platform.clone());

@@ -98,6 +98,12 @@ pub trait Storage {
         Err(glidefs::broken(disk, &unsupported()))
     }
 
+    /// Makes exactly these disks publish together, also while a VM uses them. Returns whether that was a change, which
+    /// closes the unused ones, or `None` if the driver cannot group disks.
+    async fn group(&self, _disks: &[Name]) -> Result<Option<bool>, DiskError> {
+        Ok(None)
+    }
+
     /// Whether an open disk is certain never to have been written.
     async fn is_new(&self, _disk: &Name) -> bool {
         false
@@ -232,6 +238,21 @@ pub(crate) async fn has_backups(disks: &impl Storage, disk: &Name) -> Result<boo
             is_final: false,
         }),
     }
+}
+
+/// A name for the snapshot that keeps what a rollback replaces.
+pub(crate) fn automatic_snapshot() -> String {
+    format!("before-restore-{}", crate::clock::now_ms())
+}
+
+/// Whether [`automatic_snapshot`] or GlideFS chose the name.
+pub(crate) fn is_automatic(snapshot: &str) -> bool {
+    let shape = snapshot.replace(|it: char| it.is_ascii_digit(), "0");
+    [
+        "before-restore-0000000000000",
+        "before-0000-00-00t00.00.00.000z",
+    ]
+    .contains(&&*shape)
 }
 
 fn unsupported() -> ClientError {

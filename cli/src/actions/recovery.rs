@@ -161,6 +161,10 @@ impl Restore {
         );
         let restored: PointRestored =
             wait::with_progress("restoring", context.change(Method::POST, &path, request)).await?;
+        restored
+            .notes
+            .iter()
+            .for_each(|it| output::notice(&format!("Note: {it}.")));
         if let Some(vm) = restored.vm.as_ref().filter(|_| !wait.no_wait) {
             wait::until(
                 &context.within(point.namespace.clone()),

@@ -24,7 +24,7 @@ pub(crate) enum Command {
         #[arg(long)]
         with_memory: bool,
     },
-    /// Roll a stopped VM back to a snapshot with memory, and resume it
+    /// Roll a stopped VM back to the disks, settings and any memory of a snapshot, and start it
     #[command(after_help = "Example:\n  blixard vm snapshot restore web v1")]
     Restore {
         vm: Name,

@@ -13,6 +13,7 @@ use hyper::Method;
 use indicatif::HumanBytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
+use crate::kind::IMAGE;
 use crate::output::{self, Table};
 use crate::wait::Progress;
 use crate::{Context, Ended, Failure, input};
@@ -53,13 +54,13 @@ pub(crate) struct Delete {
 pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     let (image, outcome) = match command {
         Command::Build(arguments) => return arguments.run(context).await,
-        Command::List => return crate::kind::IMAGE.list(context).await,
+        Command::List => return IMAGE.list(context).await,
         Command::Import(arguments) => (
             Box::pin(import::run(context, arguments, None)).await?,
             "imported",
         ),
         Command::Export { image, file, part } => {
-            let context = &crate::kind::IMAGE.locate(context, &image.name).await?;
+            let context = &IMAGE.locate(context, &image.name).await?;
             let image: Image = context
                 .ask(Method::GET, &format!("/v1/images/{image}"), None)
                 .await?;
@@ -73,12 +74,16 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             })?;
             (image, "exported")
         }
-        Command::Delete(Delete { image }) => (
-            context
-                .ask(Method::DELETE, &format!("/v1/images/{image}"), None)
-                .await?,
-            "deleted",
-        ),
+        Command::Delete(Delete { image }) => {
+            let context = &IMAGE.locate(context, &image.name).await?;
+            IMAGE.announce_deletion(context, &image.name);
+            (
+                context
+                    .ask(Method::DELETE, &format!("/v1/images/{image}"), None)
+                    .await?,
+                "deleted",
+            )
+        }
     };
     match context.json {
         true => output::json(&image),

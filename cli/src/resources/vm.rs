@@ -344,16 +344,19 @@ pub(crate) async fn resume_for_reboot(
     Ok(look(context, name, None).await?)
 }
 
-/// Tells the user which disks of a new VM existed already.
+/// Tells the user which disks of a new VM existed already, and what puts their data at risk.
 pub(crate) async fn warn_of_reused_disks(context: &Context, name: &Name) {
     let raw = context
         .ask::<Value>(Method::GET, &format!("/v1/vms/{name}"), None)
         .await;
     // Version 0.1.0 of the daemon does not track this.
     let raw = raw.ok().filter(|it| it.get("created_disks").is_some());
-    let Some(Ok(vm)) = raw.map(serde_json::from_value::<VmDocument>) else {
+    let Some(Ok(vm)) = raw.map(serde_json::from_value::<VmStatus>) else {
         return;
     };
+    vm.warnings
+        .iter()
+        .for_each(|it| output::notice(&format!("Warning: {it}.")));
     for disk in vm
         .spec
         .disks
@@ -382,6 +385,11 @@ pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {
         context.check_purge(name, home.as_ref()).await?;
     }
     let context = &context.within(home);
+    let place = context
+        .node
+        .namespace
+        .as_ref()
+        .map_or_else(String::new, |it| format!(" in namespace `{it}`"));
     // Version 0.1.0 of the daemon ignores `keep_disks`, and deletes every disk.
     let deletes_all = raw.get("created_disks").is_none();
     if deletes_all && arguments.keep_disks {
@@ -403,10 +411,11 @@ pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {
                 crate::recovery::fate(context, arguments.purge, &joined(purged)).await
             ),
         };
-        if !output::confirm(&format!("Delete VM `{name}`{disks}?")) {
+        if !output::confirm(&format!("Delete VM `{name}`{place}{disks}?")) {
             return Err(Failure::refused("cancelled; nothing was deleted"));
         }
     }
+    crate::kind::VM.announce_deletion(context, name);
     post(
         context,
         name,
@@ -565,6 +574,7 @@ fn print(context: &Context, vms: &Reading<Vec<Namespaced<VmStatus>>>) {
                 (None, _) => vm
                     .salvage
                     .last()
+                    .or(vm.warnings.first())
                     .or(workload.as_ref())
                     .map_or("", String::as_str),
             }

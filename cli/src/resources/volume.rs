@@ -202,6 +202,7 @@ impl Delete {
                 return Err(Failure::refused("cancelled; nothing was deleted"));
             }
         }
+        VOLUME.announce_deletion(context, &self.name);
         let path = format!("{}/{}?purge={}", VOLUME.path(), self.name, self.purge);
         context
             .change::<Done>(Method::DELETE, &path, json!({}))

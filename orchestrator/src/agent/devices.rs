@@ -17,6 +17,8 @@ use crate::storage::Storage;
 
 /// A VM that fails to launch on this many further nodes stays on the last one, which keeps retrying.
 const OTHER_NODES_MAX: usize = 2;
+/// Firecracker has no machine types, so that field records the snapshot version of the Firecracker that booted the VM.
+const FIRECRACKER_MACHINE: &str = "firecracker-snapshot-";
 /// Where Debian, Arch and Fedora install OVMF.
 const UEFI_FIRMWARE: [&str; 3] = [
     "/usr/share/ovmf/OVMF.fd",
@@ -31,6 +33,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             let hardware = state.boot_hardware(vm, self.hypervisor.default_hardware());
             (hardware, state.has_booted_on_cpu_of(vm, self.cluster.me))
         });
+        if let Some((major, minor)) = self.snapshot_version(vm).await {
+            hardware.machine_type = format!("{FIRECRACKER_MACHINE}{major}.{minor}");
+        }
         let is_from_image = |it: &DiskSpec| vm.images.contains_key(&it.name);
         hardware.has_cloud_init_drive = vm.guest.settings.configures_guest()
             || vm.spec.disks.first().is_some_and(is_from_image);
@@ -69,10 +74,42 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Box::pin(self.record_clients(vm, generation)).await
     }
 
-    /// The cause may be the node or the VM, so a few other nodes get a try.
-    fn launch_error(&self, vm: &Vm, error: HypervisorError) -> StepError {
+    /// `None` for other hypervisors, and for a flake, whose closure fixes its hypervisor.
+    async fn snapshot_version(&self, vm: &Vm) -> Option<(u32, u32)> {
+        let settings = &vm.guest.settings;
+        match settings.vmm() == blixard_api::platform::Vmm::Firecracker && settings.runner.is_none()
+        {
+            true => self.hypervisor.firecracker_snapshot_version().await,
+            false => None,
+        }
+    }
+
+    /// Why this node cannot load the VM's saved memory, as far as is known without an attempt.
+    pub(super) async fn memory_obstacle(&self, vm: &Vm) -> Option<String> {
+        if let Some(why) = self
+            .cluster
+            .known()
+            .look(|state| state.memory_mismatch(vm, self.cluster.me))
+        {
+            return Some(why);
+        }
+        let (major, minor) = vm
+            .guest
+            .hardware
+            .as_ref()?
+            .machine_type
+            .strip_prefix(FIRECRACKER_MACHINE)?
+            .split_once('.')?;
+        let has = self.snapshot_version(vm).await?;
+        (has.0 != major.parse::<u32>().ok()? || has.1 < minor.parse().ok()?).then(|| format!("its Firecracker reads snapshot version {}.{}, and the memory has version {major}.{minor}", has.0, has.1))
+    }
+
+    /// The cause may be the node or the VM, so a few other nodes get a try. Saved memory is worth trying them all.
+    pub(super) fn launch_error(&self, vm: &Vm, error: HypervisorError) -> StepError {
         let has_other = |state: &State| crate::scheduler::elsewhere(state, vm).is_some();
-        match vm.unfit.len() < OTHER_NODES_MAX && self.cluster.known().look(has_other) {
+        match (vm.memory.is_some() || vm.unfit.len() < OTHER_NODES_MAX)
+            && self.cluster.known().look(has_other)
+        {
             true => StepError::Launch(error),
             false => error.into(),
         }
@@ -263,8 +300,16 @@ pub(super) async fn guest_disks(
             .iter()
             .find(|it| it.1 == name)
             .map(|it| it.0);
+        let opened_by = vm
+            .guest
+            .attached
+            .get(name)
+            .map(|it| it.1)
+            .or(vm.placement.map(|it| it.generation));
         described.push(json!({
-            "name": name.local(),
+            "volume": name.local(),
+            // An older agent formats a volume if an earlier one of this `name` failed to format, so the name never repeats.
+            "name": format!("{}.{}", name.local(), opened_by.unwrap_or_default()),
             "serial": (!vm.guest.settings.uses_runner_driver()).then(|| qemu::serial(&vm.spec, name)),
             "index": index,
             "size_bytes": crate::state::mb_from_gb(disk.size_gb).saturating_sub(1) << 20,

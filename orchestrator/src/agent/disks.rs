@@ -38,6 +38,18 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             self.disks.fit(disk).await?;
             opened.insert(disk.name.clone(), cut);
         }
+        // Another node would get the same refusal.
+        Box::pin(super::grouping::ensure(
+            &self.cluster,
+            &self.disks,
+            vm,
+            generation,
+        ))
+        .await
+        .map_err(|error| DiskError {
+            is_final: false,
+            ..error
+        })?;
         Ok(opened)
     }
 
@@ -165,7 +177,20 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
+    /// The salvage of any member keeps a group closed.
     async fn set_salvage_aside(&self, vm: &Vm, disk: &Name) -> Result<bool, StepError> {
+        let mut disks = self.cluster.known().look(|state| state.grouped_disks(vm));
+        if !disks.contains(disk) {
+            disks = vec![disk.clone()];
+        }
+        let mut has_moved = false;
+        for disk in &disks {
+            has_moved |= self.move_salvage_to_file(vm, disk).await?;
+        }
+        Ok(has_moved)
+    }
+
+    async fn move_salvage_to_file(&self, vm: &Vm, disk: &Name) -> Result<bool, StepError> {
         let Some(file) = Box::pin(self.disks.set_salvage_aside(disk, &self.salvage_dir)).await?
         else {
             return Ok(false);

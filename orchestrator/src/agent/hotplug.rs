@@ -1,8 +1,8 @@
 //! Attaches, grows and detaches the disks of a running VM.
 //!
 //! ```text
-//! attach, grow: cluster state ─► open ─► hypervisor ─► mount
-//! detach:       unmount ─► hypervisor ─► release ─► cluster state
+//! attach, grow: cluster state ─► open ─► regroup ─► hypervisor ─► mount
+//! detach:       unmount ─► hypervisor ─► regroup ─► release ─► cluster state
 //! ```
 //!
 //! So the state always lists every disk that the guest can write to, and a failover fences them all. After a failure at
@@ -94,7 +94,8 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
         let is_mounted = next.settings.mounts.values().any(|it| it == disk);
         self.commit(next, None).await?;
         let outcome = Box::pin(async {
-            self.plug(&*self.vm()?).await?;
+            self.plug(&*self.vm()?, Some(disk).filter(|_| !has_disk(&old)))
+                .await?;
             match is_mounted {
                 true => {
                     self.run_in_guest("mount", [disk].into_iter(), AGENT_WAIT_MAX)
@@ -123,9 +124,9 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
     }
 
     /// Makes the instance's disks and mounts match the cluster state.
-    pub(crate) async fn restore(&self) -> Result<(), StepError> {
+    pub(crate) async fn restore(&self, joining: Option<&Name>) -> Result<(), StepError> {
         let vm = self.vm()?;
-        self.plug(&vm).await?;
+        self.plug(&vm, joining).await?;
         match vm.guest.settings.mounts.is_empty() {
             true => Ok(()),
             false => {
@@ -157,7 +158,7 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
             .into()),
         };
         if outcome.is_err() && self.cluster.current().await.is_ok() {
-            Box::pin(self.restore()).await.ok();
+            Box::pin(self.restore(Some(disk))).await.ok();
         }
         outcome
     }
@@ -181,17 +182,52 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
         // Another disk that cannot grow must not keep this one attached.
         vm.spec.disks.iter_mut().for_each(|it| it.size_gb = 0.0);
         self.change_devices(&vm).await?;
+        Box::pin(self.regroup(&vm, Some(disk))).await?;
         self.disks.release(disk).await?;
         self.commit(next, request_id).await
     }
 
-    async fn plug(&self, vm: &Vm) -> Result<(), StepError> {
+    /// If GlideFS restarts meanwhile, it serves the disks apart. So a guest that keeps several is paused while one disk joins
+    /// or leaves. After a failure, the agent regroups them before it resumes the guest.
+    async fn regroup(&self, vm: &Vm, changing: Option<&Name>) -> Result<(), StepError> {
+        let members = self.cluster.known().look(|state| state.grouped_disks(vm));
+        let must_pause =
+            changing.is_some_and(|disk| members.iter().filter(|it| *it != disk).count() > 1);
+        if must_pause {
+            // This shortens the pause, and avoids it if the store is down.
+            self.disks.check_store().await?;
+            self.disks.drain(&members[0]).await?;
+            self.hypervisor.pause(&self.instance).await?;
+        }
+        super::grouping::ensure_live(self.cluster, self.disks, vm, self.instance.generation)
+            .await?;
+        if must_pause {
+            self.cluster.current().await?;
+            self.vm()?;
+            self.hypervisor.resume(&self.instance).await?;
+            if let Some(link) = self
+                .guests
+                .link(
+                    &self.instance.name,
+                    self.instance.generation,
+                    Duration::ZERO,
+                )
+                .await
+            {
+                link.refresh();
+            }
+        }
+        Ok(())
+    }
+
+    async fn plug(&self, vm: &Vm, joining: Option<&Name>) -> Result<(), StepError> {
         for disk in &vm.spec.disks {
             self.disks
                 .open(&disk.name, self.instance.generation)
                 .await?;
             self.disks.fit(disk).await?;
         }
+        Box::pin(self.regroup(vm, joining)).await?;
         admit(self.disks, vm).await?;
         self.change_devices(vm).await
     }

@@ -137,16 +137,16 @@ fn next_of_one_that_is(here: &Here, status: Status) -> Option<Step> {
         // Paused during a partition, or by a disk error that may have cleared.
         (Wanted::Running | Wanted::Suspended, Status::Paused) => Some(Step::Resume),
         (Wanted::Suspended, Status::Runs) => Some(Step::Suspend),
-        // A deleted VM needs no clean shutdown, because its writes are discarded.
+        // A deleted VM needs no clean shutdown.
         (_, Status::Off) | (Wanted::Deleted, _) => Some(Step::End),
         // Memory is still arriving. If the stream breaks, QEMU exits and the VM boots. The timeout covers a QEMU that
         // replaced one that died during the migration, and so will never get a stream.
-        (Wanted::Running, Status::Incoming) => {
+        (Wanted::Running | Wanted::Suspended, Status::Incoming) => {
             let waited = here.unheard_for.unwrap_or_default();
             (waited >= ARRIVE_WAIT_MAX).then_some(Step::End)
         }
         // On a loaded host, the hypervisor may only be slow.
-        (Wanted::Running, Status::Silent) => None,
+        (Wanted::Running | Wanted::Suspended, Status::Silent) => None,
         _ if here.stop_wait.is_zero() => Some(Step::End),
         // The VM may soon be able to shut down cleanly.
         (_, Status::Incoming | Status::Silent) => {

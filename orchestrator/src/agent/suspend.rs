@@ -7,7 +7,7 @@
 //!
 //! Saved memory is valid only with the disk contents it was saved with. One node therefore consumes it in the cluster
 //! state, once, before the guest runs, and a changed cut reveals a modified disk. The VM survives any failure before
-//! `Keep`.
+//! `Keep`, and its memory survives any failure to load it (rule 49).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,10 +21,10 @@ use crate::cluster::raft::AskError;
 use crate::hypervisor::{Hypervisor, HypervisorError, Status, VmInstance};
 use crate::memory::Paging;
 use crate::state::{Command, Found, Memory, Refused, State, Vm, Wanted};
+use crate::storage::DiskError;
 use crate::storage::Storage;
 
-/// Attempts to load saved memory. The backoff totals half a minute, to outlast a short store outage. The VM then boots,
-/// because unreadable memory would otherwise keep it down forever.
+/// Attempts to read saved memory before the failure is reported. The backoff totals half a minute, to outlast a short store outage.
 const LOADS_MAX: u32 = 7;
 const LOAD_PAUSE: Duration = Duration::from_millis(500);
 
@@ -105,6 +105,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             self.note(vm, generation, format!("saving its whole memory: {why}"))
                 .await;
         }
+        // The disks may be forked, backed up or kept without this memory.
+        self.guests.sync(&self.cluster, vm).await;
         // Publish most disk data while the VM still runs.
         self.drain(vm).await?;
         // Pause first, or the transfer might never converge for a guest that keeps dirtying memory.
@@ -144,17 +146,25 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         opened: &Cuts,
     ) -> Result<bool, StepError> {
         let is_same = |(disk, cut): (&Name, &Option<u64>)| cut.as_ref() == memory.cuts.get(disk);
-        let why = match opened.iter().all(is_same) && opened.len() == memory.cuts.len() {
-            true => self
+        if !opened.iter().all(is_same) || opened.len() != memory.cuts.len() {
+            return self
+                .discard(
+                    vm,
+                    generation,
+                    "its disks were modified while it was suspended",
+                )
+                .await;
+        }
+        if let Some(why) = self.memory_obstacle(vm).await {
+            let why = format!("this node cannot load its memory: {why}");
+            return match self
                 .cluster
                 .known()
-                .look(|state| state.memory_mismatch(vm, self.cluster.me))
-                .map(|why| format!("this node cannot load its memory: {why}")),
-            false => Some("its disks were modified while it was suspended".to_owned()),
-        };
-        if let Some(why) = why {
-            self.use_up(vm, generation).await?;
-            return Ok(self.must_boot((vm, generation), &why).await);
+                .look(|state| state.boots_without_memory(vm))
+            {
+                true => self.discard(vm, generation, &why).await,
+                false => Err(self.launch_error(vm, HypervisorError(kept(vm, &why)))),
+            };
         }
         let machine = VmInstance {
             name: vm.spec.name.clone(),
@@ -162,8 +172,27 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             status: Status::Incoming,
         };
         let loaded = Box::pin(self.load_patiently(vm, &machine, memory)).await;
-        if loaded.is_err() {
+        if let Err(error) = loaded {
             self.hypervisor.end(&machine).await.ok();
+            return match error {
+                _ if self.is_memory_gone(vm).await => {
+                    self.discard(
+                        vm,
+                        generation,
+                        "its saved memory was deleted from the store",
+                    )
+                    .await
+                }
+                StepError::Vmm(error) => {
+                    Err(self.launch_error(vm, HypervisorError(kept(vm, &error.0))))
+                }
+                StepError::Disk(error) => Err(DiskError {
+                    why: kept(vm, &error.why),
+                    ..error
+                }
+                .into()),
+                error => Err(error),
+            };
         }
         // Loading is slow, so recheck ownership. Until consumed, the saved memory stays usable on any node, even if
         // this process or node fails.
@@ -175,13 +204,20 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             let why = "an earlier resume already used its saved memory";
             return Ok(self.must_boot((vm, generation), why).await);
         }
-        if let Err(error) = loaded {
-            let why = error.to_string();
-            return Ok(self.must_boot((vm, generation), &why).await);
-        }
+
         self.still_ours()?;
         self.hypervisor.resume(&machine).await?;
         Ok(true)
+    }
+
+    async fn is_memory_gone(&self, vm: &Vm) -> bool {
+        matches!(self.disks.find(&vm.spec.name.of_memory()).await, Ok(None))
+    }
+
+    /// Only for memory that is proven unusable. Returns false (not resumed).
+    async fn discard(&self, vm: &Vm, generation: Generation, why: &str) -> Result<bool, StepError> {
+        self.use_up(vm, generation).await?;
+        Ok(self.must_boot((vm, generation), why).await)
     }
 
     /// Consumes the saved memory so that no other instance resumes from it. Returns false if an earlier instance
@@ -215,7 +251,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         false
     }
 
-    /// Loads with retries, so that a short store or GlideFS outage does not lose the saved memory.
+    /// Loads with retries, so that a short store or GlideFS outage does not fail the resume.
     async fn load_patiently(
         &self,
         vm: &Vm,
@@ -223,9 +259,17 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         memory: &Memory,
     ) -> Result<(), StepError> {
         let mut pause = LOAD_PAUSE;
-        for _ in 1..LOADS_MAX {
+        for attempt in 1..LOADS_MAX {
             match Box::pin(self.load(vm, machine, memory)).await {
                 Ok(()) => return Ok(()),
+                // Another node may do better, or the user no longer waits.
+                Err(error)
+                    if attempt > 1 && !matches!(error, StepError::Disk(_))
+                        || self.is_memory_gone(vm).await
+                        || !self.is_current(vm).await? =>
+                {
+                    return Err(error);
+                }
                 Err(error) => {
                     tracing::warn!(machine = %vm.spec.name, %error, "cannot load the saved memory; retrying");
                 }
@@ -269,4 +313,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             tracing::warn!(volume = %name, %error, "cannot delete an obsolete memory volume; it is deleted before the next suspend or with the VM. To delete it now, run `glidefs export delete VOLUME --purge`");
         }
     }
+}
+
+fn kept(vm: &Vm, why: &str) -> String {
+    format!(
+        "{why}; its saved memory is kept, and `blixard vm restart {} --now` boots without it",
+        vm.spec.name
+    )
 }

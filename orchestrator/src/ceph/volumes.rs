@@ -122,6 +122,69 @@ impl Volumes {
         }
     }
 
+    async fn promote_disk(
+        &self,
+        disk: &Name,
+        placement: Generation,
+        query: &str,
+    ) -> Result<Option<u64>, DiskError> {
+        let (generation, is_apart) = self.cluster.known().look(|state| {
+            (
+                state.disk_generation(disk, placement),
+                !state.places_whole_group(disk, placement),
+            )
+        });
+        self.glidefs
+            .promote(
+                &self.export(disk),
+                generation,
+                &format!("member={is_apart}{query}"),
+            )
+            .await
+    }
+
+    /// Keeps the current content as the snapshot `before`, or under a generated name.
+    pub(crate) async fn roll_back_disk(
+        &self,
+        disk: &Name,
+        name: &str,
+        before: Option<&str>,
+    ) -> Result<(), ClientError> {
+        match self.locate(disk).await.map_err(refused)? {
+            Location::GlideFs => {
+                self.glidefs
+                    .roll_back(&self.export(disk), name, before)
+                    .await
+            }
+            Location::Rbd(ceph, image) => {
+                if ceph
+                    .image_snapshots(&image)
+                    .await
+                    .map_err(refused)?
+                    .iter()
+                    .all(|it| it.name != name)
+                {
+                    return Err(refused(format!(
+                        "`{disk}` has no snapshot `{name}`; see `blixard volume snapshot list {disk}`"
+                    )));
+                }
+                ceph.image_snapshot(
+                    "create",
+                    &image,
+                    &before.map_or_else(crate::storage::automatic_snapshot, str::to_owned),
+                )
+                .await
+                .map_err(refused)?;
+                ceph.image_snapshot("rollback", &image, name)
+                    .await
+                    .map_err(refused)
+            }
+            Location::CephFs(_) => Err(refused(
+                "a cephfs volume cannot be rolled back; copy files from its .snap directory in a VM",
+            )),
+        }
+    }
+
     fn is_glidefs(&self, disk: &Name) -> bool {
         self.backing(disk).class.is_glidefs()
     }
@@ -189,11 +252,7 @@ impl Storage for Volumes {
             return Ok(Some(0));
         }
         self.configure_journal(disk).await?;
-        let generation = self
-            .cluster
-            .known()
-            .look(|state| state.disk_generation(disk, generation));
-        self.glidefs.open(&self.export(disk), generation).await
+        self.promote_disk(disk, generation, "").await
     }
 
     async fn cut(&self, disk: &Name) -> Result<Option<u64>, DiskError> {
@@ -376,39 +435,7 @@ impl Storage for Volumes {
     }
 
     async fn restore_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
-        match self.locate(disk).await.map_err(refused)? {
-            Location::GlideFs => {
-                self.glidefs
-                    .restore_snapshot(&self.export(disk), name)
-                    .await
-            }
-            Location::Rbd(ceph, image) => {
-                if ceph
-                    .image_snapshots(&image)
-                    .await
-                    .map_err(refused)?
-                    .iter()
-                    .all(|it| it.name != name)
-                {
-                    return Err(refused(format!(
-                        "`{disk}` has no snapshot `{name}`; see `blixard volume snapshot list {disk}`"
-                    )));
-                }
-                ceph.image_snapshot(
-                    "create",
-                    &image,
-                    &format!("before-restore-{}", crate::clock::now_ms()),
-                )
-                .await
-                .map_err(refused)?;
-                ceph.image_snapshot("rollback", &image, name)
-                    .await
-                    .map_err(refused)
-            }
-            Location::CephFs(_) => Err(refused(
-                "a cephfs volume cannot be rolled back; copy files from its .snap directory in a VM",
-            )),
-        }
+        self.roll_back_disk(disk, name, None).await
     }
 
     async fn fork_disk(&self, disk: &DiskSpec, request_id: &str) -> Result<(), ClientError> {
@@ -466,12 +493,13 @@ impl Storage for Volumes {
             return Ok(Some(0));
         }
         drop(self.configure_journal(disk).await);
-        let generation = self
-            .cluster
-            .known()
-            .look(|state| state.disk_generation(disk, generation));
+        self.promote_disk(disk, generation, "&without_journal=true")
+            .await
+    }
+
+    async fn group(&self, disks: &[Name]) -> Result<Option<bool>, DiskError> {
         self.glidefs
-            .open_without_journal(&self.export(disk), generation)
+            .group(&Vec::from_iter(disks.iter().map(|it| self.export(it))))
             .await
     }
 

@@ -95,10 +95,17 @@ impl Functions {
         let (target, dice) = (&event.function, u32::from_le_bytes(crate::guest::random()));
         let find = || {
             self.cluster.known().look(|state| {
+                let function = state.function(&target.name)?;
+                let version = function.resolve(target.qualifier.as_ref(), dice)?;
                 state
-                    .function(&target.name)?
-                    .resolve(target.qualifier.as_ref(), dice)
-                    .cloned()
+                    .has_quota_for(function, version)
+                    .then(|| version.clone())
+                    .ok_or_else(|| {
+                        crate::state::ResourceError::UncountedVersion(
+                            target.name.clone(),
+                            version.number,
+                        )
+                    })
             })
         };
         if let Ok(version) = find() {

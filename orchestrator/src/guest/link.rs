@@ -243,32 +243,15 @@ impl Link {
         command: &str,
         argument: String,
     ) -> io::Result<()> {
-        let run = async {
-            let (mut session, mut errors) = (
-                self.open(as_root([AGENT, command, &argument])).await?,
-                Vec::new(),
-            );
-            loop {
-                match session.receiver.next().await? {
-                    Message::Stderr(data) if errors.len() < AGENT_ERROR_BYTES_MAX => {
-                        errors.extend(data);
-                    }
-                    Message::Exit(0) => return Ok(()),
-                    Message::Exit(2) => {
-                        return Err(io::Error::other(format!(
-                            "its guest agent is too old to {command} a volume"
-                        )));
-                    }
-                    Message::Exit(_) => break,
-                    _ => {}
-                }
-            }
-            let errors = String::from_utf8_lossy(&errors);
-            Err(io::Error::other(guest::printable(
-                errors.rsplit("blixard-guest: ").next().unwrap_or_default(),
-            )))
-        };
-        timeout(AGENT_COMMAND_WAIT_MAX, run).await?
+        let session = self.open(as_root([AGENT, command, &argument])).await?;
+        failure_of(command, session)
+            .await?
+            .map_or(Ok(()), |why| Err(io::Error::other(why)))
+    }
+
+    /// Mounts the volumes that the boot has left unmounted, or returns why it cannot.
+    pub(super) async fn mount_pending(&self) -> io::Result<Option<String>> {
+        failure_of("mount", self.open_probe(as_root([AGENT, "mount"])).await?).await
     }
 
     fn register(&self, purpose: Purpose) -> io::Result<Session> {
@@ -336,6 +319,33 @@ impl Routes {
             .filter(|it| is_wanted(it.purpose) && !it.inbox.is_closed())
             .count()
     }
+}
+
+/// Waits for a subcommand of the agent.
+async fn failure_of(command: &str, mut session: Session) -> io::Result<Option<String>> {
+    let run = async {
+        let mut errors = Vec::new();
+        loop {
+            match session.receiver.next().await? {
+                Message::Stderr(data) if errors.len() < AGENT_ERROR_BYTES_MAX => {
+                    errors.extend(data);
+                }
+                Message::Exit(0) => return Ok(None),
+                Message::Exit(2) => {
+                    return Ok(Some(format!(
+                        "its guest agent is too old to {command} a volume"
+                    )));
+                }
+                Message::Exit(_) => break,
+                _ => {}
+            }
+        }
+        let errors = String::from_utf8_lossy(&errors);
+        Ok(Some(guest::printable(
+            errors.rsplit("blixard-guest: ").next().unwrap_or_default(),
+        )))
+    };
+    timeout(AGENT_COMMAND_WAIT_MAX, run).await?
 }
 
 pub(crate) fn as_root<const N: usize>(command: [&str; N]) -> Request {

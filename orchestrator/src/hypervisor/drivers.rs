@@ -165,6 +165,20 @@ impl Hypervisor for Drivers {
         self.qemu.default_hardware()
     }
 
+    /// Asks each time, because the program can be replaced while the daemon runs.
+    async fn firecracker_snapshot_version(&self) -> Option<(u32, u32)> {
+        let mut command = tokio::process::Command::new(Vmm::Firecracker.program());
+        version(
+            &Box::pin(program::run(
+                command.arg("--snapshot-version"),
+                "",
+                VERSION_WAIT_MAX,
+            ))
+            .await
+            .ok()?,
+        )
+    }
+
     async fn lacks(&self, spec: &VmSpec) -> Result<Option<String>> {
         self.qemu.lacks(spec).await
     }

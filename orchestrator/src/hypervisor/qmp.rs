@@ -14,6 +14,8 @@ use crate::hypervisor::HypervisorError;
 
 /// QEMU answers at once, unless it hangs.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// An overloaded host can stall a hypervisor, which must not fail the saving or loading of its memory.
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(120);
 const LINE_BYTES_MAX: u64 = 16 << 20;
 
 /// Sends one command over a new connection.
@@ -47,7 +49,7 @@ pub(super) async fn with_file(
     arguments: impl FnOnce(String) -> Value,
 ) -> Result<Value, HypervisorError> {
     let exchange = async {
-        let mut lines = BufReader::new(socket::connect(directory, "qmp").await?);
+        let mut lines = BufReader::new(connect(directory, "qmp").await?);
         say(&mut lines, "qmp_capabilities", json!({})).await?;
         let set = add_fd(&mut lines, file).await?["fdset-id"].take();
         let response = say(&mut lines, command, arguments(format!("/dev/fdset/{set}"))).await;
@@ -56,7 +58,7 @@ pub(super) async fn with_file(
             .ok();
         response
     };
-    let response = tokio::time::timeout(ANSWER_WAIT_MAX, exchange).await;
+    let response = tokio::time::timeout(STALL_MAX, exchange).await;
     response
         .unwrap_or_else(|late| Err(late.into()))
         .map_err(|error| HypervisorError(format!("{command}: {error}")))
@@ -76,8 +78,15 @@ async fn exchange(
     way: &str,
     (given, command, arguments): (Given<'_>, &str, Value),
 ) -> Result<Value, HypervisorError> {
+    let is_patient = way == "qmp"
+        && (matches!(
+            command,
+            "stop" | "query-migrate" | "human-monitor-command" | "migrate"
+        ) || command.starts_with("migrate-")
+            || command.starts_with("qom-")
+            || given.is_some());
     let exchange = async {
-        let mut lines = BufReader::new(socket::connect(folder, way).await?);
+        let mut lines = BufReader::new(connect(folder, way).await?);
         hear(&mut lines).await?;
         say(&mut lines, "qmp_capabilities", json!({})).await?;
         if let Some((name, socket)) = given {
@@ -85,10 +94,32 @@ async fn exchange(
         }
         say(&mut lines, command, arguments).await
     };
-    let said = tokio::time::timeout(ANSWER_WAIT_MAX, exchange).await;
+    let said = tokio::time::timeout(
+        if is_patient {
+            STALL_MAX
+        } else {
+            ANSWER_WAIT_MAX
+        },
+        exchange,
+    )
+    .await;
     let said =
         said.map_err(|_late| HypervisorError(format!("{command}: QEMU is not responding")))?;
     said.map_err(|error| HypervisorError(format!("{command}: {error}")))
+}
+
+/// Waits for as long as the socket's backlog is full. The caller sets a timeout.
+async fn connect(directory: &Path, name: &str) -> io::Result<UnixStream> {
+    loop {
+        match socket::connect(directory, name).await {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+                ) => {}
+            connected => return connected,
+        }
+    }
 }
 
 pub(super) async fn give(

@@ -188,20 +188,26 @@ impl Gateway {
         // A client that disconnects must neither interrupt a change nor escape the audit log.
         let audited = tokio::spawn(Box::pin(async move {
             let request = format!("{} {}", parts.method, parts.uri.path());
-            let (actor, response) =
-                match Box::pin(self.authorize(&mut parts, access, &caller)).await {
-                    Ok(actor) => {
-                        let key = parts.extensions.get::<Key>().cloned();
-                        let response = next
-                            .run(Request::from_parts(parts, body.clone().into()))
-                            .await;
-                        if let (Scope::Object(kind), Some(Key(key))) = (access.scope, key) {
-                            Box::pin(self.node.release_if_deleted(kind, key)).await;
-                        }
-                        (actor, response)
+            let (actor, response) = match Box::pin(self.authorize(&mut parts, access, &caller))
+                .await
+            {
+                Ok(actor) => {
+                    let key = parts.extensions.get::<Key>().cloned();
+                    let response =
+                        match Box::pin(self.announce_deletion(&parts, access.scope, &body)).await {
+                            Ok(()) => {
+                                next.run(Request::from_parts(parts, body.clone().into()))
+                                    .await
+                            }
+                            Err(error) => error.into_response(),
+                        };
+                    if let (Scope::Object(kind), Some(Key(key))) = (access.scope, key) {
+                        Box::pin(self.node.release_if_deleted(kind, key)).await;
                     }
-                    Err(error) => (caller.clone(), error.into_response()),
-                };
+                    (actor, response)
+                }
+                Err(error) => (caller.clone(), error.into_response()),
+            };
             if !caller.is_peer {
                 let body: &[u8] = if request.contains("/secrets/") {
                     &[]
@@ -213,6 +219,35 @@ impl Gateway {
             reword(response, &caller).await
         }));
         audited.await.map_err(ApiError::internal)
+    }
+
+    /// Keeps a repeat of this request from reaching a resource of the same name in another namespace.
+    async fn announce_deletion(
+        &self,
+        parts: &Parts,
+        scope: Scope,
+        body: &[u8],
+    ) -> Result<(), ApiError> {
+        let (Scope::Object(kind), Some(Key(key))) = (scope, parts.extensions.get()) else {
+            return Ok(());
+        };
+        let is_deletion = match parts.uri.path().split('/').nth(4) {
+            None => parts.method == axum::http::Method::DELETE,
+            Some(verb) => {
+                verb == "want"
+                    && serde_json::from_slice::<serde_json::Value>(body)
+                        .is_ok_and(|it| it["wanted"] == "deleted")
+            }
+        };
+        let is_needed = |state: &crate::state::State| {
+            state.schema >= 12 && !state.tenancy.namespaces.is_empty() && state.exists(kind, key)
+        };
+        if is_deletion && kind.info().is_namespaced && self.node.cluster.known().look(is_needed) {
+            self.node
+                .commit(crate::state::Change::deleting(kind, key.clone()))
+                .await?;
+        }
+        Ok(())
     }
 
     async fn identify(&self, parts: &Parts, scope: Scope) -> Result<Caller, ApiError> {

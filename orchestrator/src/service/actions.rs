@@ -10,6 +10,7 @@ pub(super) mod nodes;
 pub(super) mod placement;
 pub(super) mod platform;
 pub(super) mod rebuilds;
+mod rollback;
 pub(super) mod snapshot_usage;
 pub(super) mod snapshots;
 pub(super) mod vms;

@@ -87,7 +87,11 @@ pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Res
     }
     match request.wanted {
         // The state machine refuses this too, but only after it has cancelled a pending restart.
-        Wanted::Suspended if vm.phase != Phase::Running && vm.wanted != Wanted::Suspended => {
+        Wanted::Suspended
+            if vm.phase != Phase::Running
+                && vm.wanted != Wanted::Suspended
+                && !(is_suspended && state.schema >= 12) =>
+        {
             Err(Refused::NotRunning(name.clone()).to_string())
         }
         // An idle VM suspends itself, so the user may expect a clean shutdown.

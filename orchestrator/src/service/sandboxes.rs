@@ -100,6 +100,7 @@ impl Node {
             Role::Sandbox(sandbox),
         )?;
         let vm = offshoot.vm.spec.name.clone();
+        self.check_room(&offshoot.vm)?;
         Box::pin(self.fork_into(offshoot, &Options::default())).await?;
         if let Err(error) = self.wait_for_agent(&vm).await {
             self.purge_vm(vm, &Options::default()).await.ok();
@@ -121,6 +122,9 @@ impl Node {
         keeps_memory: bool,
     ) -> Result<()> {
         let (key, was_paused) = (&vm.spec.name, vm.wanted != Wanted::Running);
+        if was_paused && vm.placement.is_none() {
+            self.check_room(&vm.definition())?;
+        }
         if vm.wanted == Wanted::Suspended && !keeps_memory {
             self.commit(Command::Restart {
                 vm: key.clone(),
@@ -141,13 +145,52 @@ impl Node {
             })
             .await?;
         }
-        self.wait_for_agent(key).await?;
+        if let Err(error) = self.wait_for_agent(key).await {
+            let now = self.cluster.known().look(|state| {
+                state
+                    .vms
+                    .get(key)
+                    .filter(|it| it.wanted == Wanted::Running)
+                    .map(|it| it.memory.is_some() || it.runs_at().is_some())
+            });
+            if let Some(has_memory) = now.filter(|_| vm.is_paused()) {
+                let wanted = if has_memory {
+                    vm.wanted
+                } else {
+                    Wanted::Asleep
+                };
+                // If this fails, the sandbox's expiry pauses it.
+                self.commit(Command::Want {
+                    vm: key.clone(),
+                    wanted,
+                    at_once: false,
+                })
+                .await
+                .ok();
+            }
+            return Err(error);
+        }
         self.commit(SandboxChange::Timeout {
             vm: key.clone(),
             seconds,
             may_shorten: false,
         })
         .await
+    }
+
+    fn check_room(&self, definition: &blixard_api::definition::VmDefinition) -> Result<()> {
+        let mut vm = Vm::new(definition.spec.clone(), 0);
+        vm.guest.settings.clone_from(&definition.settings);
+        match self
+            .cluster
+            .known()
+            .look(|state| crate::scheduler::shortage(state, &vm))
+        {
+            Some(why) => Err(ApiError::unavailable(format!(
+                "the sandbox cannot start: the cluster is full ({why}); pause or kill another one, or add a node"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Returns once the sandbox is in the store.

@@ -63,7 +63,16 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
 pub(super) fn with_workload(state: &State, it: &Vm) -> VmStatus {
     let mut status = VmStatus::from(vm(state, it));
     status.workload.clone_from(&it.guest.workload);
+    status.warnings = warnings(state, it).collect();
     status
+}
+
+pub(super) fn warnings(state: &State, vm: &Vm) -> impl Iterator<Item = String> {
+    vm.guest
+        .mount_error
+        .iter()
+        .map(|why| format!("cannot mount {why}"))
+        .chain(state.mixed_classes(vm))
 }
 
 pub(super) fn vm_status(state: &State, it: &Vm) -> VmStatus {

@@ -1,6 +1,7 @@
 //! Repeated suspends by pages, with cancellations and daemon restarts (protocol rule 34).
 
 use super::*;
+use crate::hypervisor::Status;
 
 fn cycles(seed: u64, planted: Planted) -> (Vec<String>, Vec<String>) {
     play_script(seed, planted, async |play| {
@@ -62,4 +63,50 @@ fn a_driver_that_forgets_its_mapping_is_found() {
             .iter()
             .any(|it| it.contains("memory image"))
     );
+}
+
+#[test]
+fn memory_survives_a_stalled_hypervisor_broken_nodes_and_a_store_outage() {
+    for seed in script_seeds() {
+        let (wrong, _) = play_script(seed, Planted::Nothing, async |play| {
+            play.stage.set_latency(Some(20));
+            Box::pin(play.set_up()).await;
+            play.wait(10, &[]).await;
+            let (vm, all) = (machine(0).name, outages::ALL);
+            let boots = |stage: &Stage| {
+                stage
+                    .told()
+                    .1
+                    .iter()
+                    .filter(|it| it.starts_with("vm-0 begins") && it.ends_with("as Runs"))
+                    .count()
+            };
+            let (before, node) = (boots(&play.stage), play.stage.runs(&vm)[0]);
+            for (broken, without_store) in [(&[node][..], &[][..]), (&all, &[]), (&[], &all)] {
+                play.stage.set_status(&vm, Status::Silent);
+                assert!(play.ask(want(vm.clone(), Wanted::Suspended)).await);
+                play.wait(60, &[]).await;
+                play.stage.set_status(&vm, Status::Runs);
+                play.wait(40, &[]).await;
+                play.stage.break_hypervisors(broken);
+                play.stage.cut_store(without_store);
+                assert!(play.ask(want(vm.clone(), Wanted::Running)).await);
+                play.wait(60, &[]).await;
+                assert_eq!(
+                    play.stage.runs(&vm).len(),
+                    usize::from(broken.len() == 1),
+                    "seed {seed}"
+                );
+                play.stage.break_hypervisors(&[]);
+                play.stage.cut_store(&[]);
+                play.wait(20, &[]).await;
+                assert_eq!(
+                    (play.stage.runs(&vm).len(), boots(&play.stage)),
+                    (1, before),
+                    "seed {seed}"
+                );
+            }
+        });
+        assert_eq!(wrong, [""; 0], "seed {seed}");
+    }
 }

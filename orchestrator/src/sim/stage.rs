@@ -57,6 +57,8 @@ pub(super) enum Planted {
     IgnoredPolicy,
     /// A driver reports a mapped image as plain memory (protocol rule 34).
     ForgottenMapping,
+    /// A VM's disks are published apart (protocol rule 48).
+    NoGroups,
 }
 
 /// A handle to the simulated environment. Clones share its state.
@@ -72,6 +74,8 @@ struct Things {
     /// The disks of the VMs whose policy allows no loss.
     lossless: BTreeSet<Name>,
     without_power: BTreeSet<NodeId>,
+    /// Nodes whose hypervisor cannot load memory.
+    broken: Vec<NodeId>,
     /// When each node was last unreachable.
     silent: BTreeMap<NodeId, Instant>,
     /// Nodes that cannot reach the store.
@@ -96,6 +100,8 @@ struct Machine {
     /// The counter value that it last wrote, or read at boot.
     wrote: u64,
     disk: Name,
+    /// It writes each value to these disks too.
+    mirrors: Vec<Name>,
     off_at: Option<Instant>,
     /// It was paused during an incoming migration, so, like QEMU, it does not resume automatically.
     is_held: bool,
@@ -173,6 +179,13 @@ impl Things {
                 }
                 machine.wrote += 1;
                 volume.newest = machine.wrote;
+                for (_, mirror) in self
+                    .volumes
+                    .iter_mut()
+                    .filter(|it| machine.mirrors.contains(it.0) && it.1.owner == Some(*node))
+                {
+                    mirror.newest = machine.wrote;
+                }
             }
             if machine.off_at.is_some_and(|at| at <= now) {
                 machine.status = Status::Off;
@@ -196,6 +209,7 @@ impl Stage {
             absences: Absences::default(),
             lossless: BTreeSet::new(),
             without_power: BTreeSet::new(),
+            broken: Vec::new(),
             silent: BTreeMap::new(),
             without_store: Vec::new(),
             latency_ms: None,
@@ -299,6 +313,18 @@ impl Stage {
 
     pub(super) fn power_on(&self, node: NodeId) {
         self.lock().without_power.remove(&node);
+    }
+
+    pub(super) fn break_hypervisors(&self, nodes: &[NodeId]) {
+        self.lock().broken = nodes.to_vec();
+    }
+
+    pub(super) fn set_status(&self, name: &Name, status: Status) {
+        self.lock()
+            .machines
+            .iter_mut()
+            .filter(|it| it.0.0 == *name)
+            .for_each(|it| it.1.status = status);
     }
 
     pub(super) fn cut_store(&self, nodes: &[NodeId]) {
@@ -454,7 +480,24 @@ impl Here {
         if status == Status::Runs && volume.owner != Some(self.node) && !volume.is_rbd {
             return Err(HypervisorError(format!("{disk} is not open here")));
         }
+        let mirrors = Vec::from_iter(
+            spec.disks
+                .iter()
+                .map(|it| it.name.clone())
+                .filter(|it| it.as_str().ends_with("-mirror")),
+        );
+        if status == Status::Runs
+            && mirrors
+                .iter()
+                .any(|it| things.volumes[it].newest != volume.newest)
+        {
+            things.blame(format!(
+                "the disks of {} are from different instants",
+                spec.name
+            ));
+        }
         let machine = Machine {
+            mirrors,
             number: things.trace.len(),
             generation,
             status,
@@ -708,6 +751,9 @@ impl Hypervisor for Here {
         machine: &VmInstance,
         memory: impl AsyncRead + Unpin + Send,
     ) -> Result<(), HypervisorError> {
+        if self.stage.lock().broken.contains(&self.node) {
+            return Err(HypervisorError("a library is missing".to_owned()));
+        }
         self.stage
             .arrive((&machine.name, self.node), memory)
             .await?;

@@ -14,6 +14,8 @@ mod closures;
 mod exports;
 mod restore;
 mod salvage;
+mod snapshots;
+mod surroundings;
 mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Assignment, Kind, Memory, Refused, State, Vm};
 pub(crate) use salvage::{Salvage, SalvageStage};
+pub(crate) use snapshots::{SnapshotChange, SnapshotPlan};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -102,6 +105,9 @@ pub(crate) struct Archive {
     pub(crate) held: BTreeMap<u64, Held>,
     /// By snapshot name and ID.
     backups: BTreeMap<String, BTreeMap<u64, Saved>>,
+    /// By VM and name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    snapshots: BTreeMap<Name, BTreeMap<String, Saved>>,
     /// What former owners may still have in their caches, by the ID of the item that it goes into.
     pub(crate) salvage: BTreeMap<u64, Salvage>,
     /// For each policy, the Ceph data that its last copy lacks.
@@ -123,6 +129,9 @@ pub(crate) struct Held {
     /// For salvage: its node, and its size once that node has returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     origin: Option<(Name, Option<u64>)>,
+    /// The snapshots of a VM in the trash.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    snapshots: BTreeMap<String, Saved>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,6 +176,12 @@ struct SavedVm {
     /// The VM's CPU when its memory was saved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cpu: Option<usize>,
+    /// Creates its network again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    network: Option<super::NetworkChange>,
+    /// The attached volumes that it leaves out, because they outlive the VM.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    kept: Vec<SavedDisk>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -189,6 +204,26 @@ impl Archive {
         let (id, index) = name.as_str().strip_prefix("archive.")?.split_once('.')?;
         let disks = &self.held.get(&id.parse().ok()?)?.saved.disks;
         disks.get(index.parse::<usize>().ok()?)
+    }
+
+    fn all_saved(&self) -> impl Iterator<Item = &Saved> {
+        let held = self
+            .held
+            .values()
+            .filter(|it| matches!(it.retention, Retention::Trash { .. } | Retention::Salvage));
+        self.backups
+            .values()
+            .flat_map(BTreeMap::values)
+            .chain(held.map(|it| &it.saved))
+            .chain(self.all_snapshots().map(|it| it.1))
+    }
+
+    /// The IDs of the images whose kernels the recovery points boot.
+    pub(super) fn kernel_images(&self) -> impl Iterator<Item = &Name> {
+        let vms = self
+            .all_saved()
+            .filter_map(|it| it.vm.as_ref().filter(|it| it.kernel_image.is_some()));
+        vms.filter_map(|it| it.images.get(&it.definition.spec.disks.first()?.name))
     }
 
     pub(super) fn disown(&mut self, namespace: &Name) {
@@ -279,6 +314,15 @@ impl State {
                     .filter(|it| it.parts.contains_key(&Part::Kernel))
                     .map(|it| it.name.clone()),
                 created: vm.created.clone(),
+                network: self.save_network(vm),
+                kept: vm
+                    .spec
+                    .disks
+                    .iter()
+                    .map(|it| &it.name)
+                    .filter(|it| self.schema >= 12 && !disks.contains(it) && vm.made.contains(it))
+                    .map(save)
+                    .collect(),
                 slots: vm.guest.slots.clone().filter(|_| memory.is_some()),
                 cpu: vm.guest.cpu.filter(|_| memory.is_some()),
                 memory: memory.map(|it| (it, vm.guest.hardware.clone())),

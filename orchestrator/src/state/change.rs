@@ -2,6 +2,7 @@
 //!
 //! [`Command`] is released and cannot gain variants, so later commands are in [`Added`]. Both have the same stored form.
 
+use blixard_api::model::Name;
 use blixard_api::namespace::SEPARATOR;
 use serde::{Deserialize, Serialize};
 
@@ -10,6 +11,7 @@ use super::{
     ResourceError, State, UsageChange,
 };
 use super::{CheckpointChange, LiveChange, SandboxChange, SnapshotTaken};
+use super::{Kind, SnapshotChange};
 
 /// Like [`super::Request`], for any change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -45,6 +47,9 @@ pub(crate) enum Added {
     Live(LiveChange),
     SnapshotTaken(SnapshotTaken),
     Sandbox(SandboxChange),
+    Snapshot(SnapshotChange),
+    /// A client is about to delete the resource with this key.
+    Deleting(Kind, Name),
 }
 
 /// A derived implementation could not read maps with numbers as keys.
@@ -93,6 +98,15 @@ impl Change {
             )) => 11,
             Self::Added(Added::Live(LiveChange::Workload { .. } | LiveChange::Disks { .. })) => 11,
             Self::Added(Added::SnapshotTaken(_)) => 11,
+            Self::Added(
+                Added::Deleting(..)
+                | Added::Live(LiveChange::MountError { .. })
+                | Added::Snapshot(
+                    SnapshotChange::Add { .. }
+                    | SnapshotChange::Fork { .. }
+                    | SnapshotChange::Restore { .. },
+                ),
+            ) => 12,
             Self::Added(Added::Sandbox(
                 SandboxChange::Create { .. }
                 | SandboxChange::Timeout { .. }
@@ -126,6 +140,10 @@ impl Change {
     }
 
     pub(crate) const REWIND: Self = Self::Added(Added::Rewind);
+
+    pub(crate) fn deleting(kind: Kind, key: Name) -> Self {
+        Self::Added(Added::Deleting(kind, key))
+    }
 
     pub(crate) fn nix_published(path: &str) -> Self {
         Self::Added(Added::NixPublished(path.to_owned()))
@@ -186,6 +204,12 @@ impl From<CheckpointChange> for Change {
     }
 }
 
+impl From<SnapshotChange> for Change {
+    fn from(change: SnapshotChange) -> Self {
+        Self::Added(Added::Snapshot(change))
+    }
+}
+
 impl From<LiveChange> for Change {
     fn from(change: LiveChange) -> Self {
         Self::Added(Added::Live(change))
@@ -234,6 +258,13 @@ impl State {
                 self.reindexing(change.vm(), |state| state.change_sandbox(change, at_ms))
             }
             Added::SnapshotTaken(taken) => self.functions.record_snapshot(taken),
+            Added::Snapshot(change) => {
+                self.reindexing(change.vm(), |state| state.change_snapshots(change, at_ms))
+            }
+            Added::Deleting(kind, key) => {
+                self.record_deletion(*kind, key, at_ms);
+                Ok(())
+            }
             Added::Usage(change) => self.change_usage(change),
             Added::Archive(change) => self.change_archive(change, at_ms),
             Added::Rebuilt(rebuilt) => self.replace_snapshot(rebuilt, at_ms),

@@ -65,7 +65,7 @@ impl Checkpoint {
         self.vm.spec.boots_like(&vm.spec) && self.vm.settings.boots_like(&vm.guest.settings)
     }
 
-    fn resume_in(&self, vm: &mut Vm, memory: &Memory) {
+    pub(super) fn resume_in(&self, vm: &mut Vm, memory: &Memory) {
         (vm.memory, vm.guest.cpu) = (Some(memory.clone()), self.cpu);
         (vm.guest.hardware, vm.guest.needs_identity) = (self.hardware.clone(), self.needs_identity);
         vm.guest.slots.clone_from(&self.slots);

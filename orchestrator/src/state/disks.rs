@@ -2,6 +2,7 @@
 
 use blixard_api::definition::VmDefinition;
 use blixard_api::model::{Generation, Name};
+use blixard_api::storage::Class;
 
 use super::quotas::Demand;
 use super::{Refused, State, Vm, Wanted};
@@ -29,6 +30,41 @@ impl State {
             false => vm.created.remove(disk),
         };
         Ok(())
+    }
+
+    /// The disks that are published at one cut (rule 48). The other classes keep every flushed write, so they need no group.
+    pub(crate) fn grouped_disks(&self, vm: &Vm) -> Vec<Name> {
+        let disks = vm.spec.disks.iter().map(|it| it.name.clone());
+        disks
+            .filter(|it| self.schema >= 12 && self.backing_in(vm, it).class == Class::Glidefs)
+            .collect()
+    }
+
+    /// Whether every member of the disk's group gets this generation. The group is that of its VM's last start.
+    pub(crate) fn places_whole_group(&self, disk: &Name, generation: Generation) -> bool {
+        self.owner(disk).is_some_and(|vm| {
+            vm.placement.is_some_and(|it| it.generation == generation)
+                && vm.guest.attached.values().all(|it| it.0 != generation)
+                && vm.made.len() == vm.spec.disks.len()
+                && vm.spec.disks.iter().all(|it| vm.made.contains(&it.name))
+        })
+    }
+
+    /// Why a failover can leave the VM's disks from different instants.
+    pub(crate) fn mixed_classes(&self, vm: &Vm) -> Option<String> {
+        let classes = || {
+            vm.spec
+                .disks
+                .iter()
+                .map(|it| (it.name.local(), self.backing_in(vm, &it.name).class))
+        };
+        let ((lagging, _), (current, class)) = (
+            classes().find(|it| it.1 == Class::Glidefs)?,
+            classes().find(|it| it.1 != Class::Glidefs)?,
+        );
+        Some(format!(
+            "after a node loss, disk `{lagging}` (class glidefs) can be older than disk `{current}` (class {class}); if their data must match, give both the same class"
+        ))
     }
 
     pub(super) fn create_fork(
@@ -90,6 +126,15 @@ impl Vm {
             .any(|it| *it == disk.name)
             && disk.from.is_none()
             && self.guest.deployment.is_none()
+    }
+
+    /// The disks that the VM has run with, or has created.
+    pub(crate) fn existing_disks(&self) -> impl Iterator<Item = &Name> {
+        self.spec
+            .disks
+            .iter()
+            .map(|it| &it.name)
+            .filter(|it| self.made.contains(it) || self.created.contains(it))
     }
 
     /// The disks that outlive the VM.

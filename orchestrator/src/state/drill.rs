@@ -35,10 +35,7 @@ impl State {
         // A drill's disks are forks, which lack the checkpoints' snapshots.
         self.checkpoints.clear();
         let versions = self.functions.all.values().flat_map(|it| &it.versions);
-        let shared = self
-            .images()
-            .map(|it| &it.id)
-            .chain(versions.map(|it| &it.id));
+        let shared = self.images.keys().chain(versions.map(|it| &it.id));
         let shared = shared.cloned().collect();
         (*self.archive, *self.operations, *self.owners) = Default::default();
         self.archive.exports.begin_drill(number, shared);

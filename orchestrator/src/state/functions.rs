@@ -118,7 +118,7 @@ pub(crate) struct Function {
     earlier_specs: BTreeMap<u32, Box<FunctionSpec>>,
     pub(crate) aliases: BTreeMap<Name, Weights>,
     /// The versions that had all `live` traffic before, oldest first.
-    history: Vec<u32>,
+    pub(super) history: Vec<u32>,
     /// The instances that each node may run.
     pub(crate) grants: BTreeMap<NodeId, u32>,
     /// The newest version that each node has probably cached.

@@ -18,7 +18,7 @@ macro_rules! logs {
 }
 
 /// The log and the resulting state, from schema 1 on.
-pub(crate) const LOGS: [(&str, &str); SCHEMA as usize] = logs!(1 2 3 4 5 6 7 8 9 10 11);
+pub(crate) const LOGS: [(&str, &str); SCHEMA as usize] = logs!(1 2 3 4 5 6 7 8 9 10 11 12);
 
 /// Earlier logs include commands that were refused.
 const FIRST_WITHOUT_REFUSALS: u32 = 7;
@@ -103,6 +103,7 @@ fn every_command_occurs_in_a_log() {
         ("checkpoint", variants::<CheckpointChange>()),
         ("live", variants::<LiveChange>()),
         ("sandbox", variants::<SandboxChange>()),
+        ("snapshot", variants::<SnapshotChange>()),
         ("owner", variants::<OwnerChange>()),
         ("usage", variants::<UsageChange>()),
         ("health", variants::<HealthChange>()),

@@ -65,6 +65,8 @@ pub struct Guest {
     pub(crate) attached: BTreeMap<Name, (Generation, Generation)>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) workload: Option<Box<Workload>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) mount_error: Option<String>,
     /// When traffic woke it, until its health check passes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) woken_ms: Option<u64>,
@@ -123,6 +125,7 @@ impl Vm {
         self.runs_at().is_some()
             && self.guest.retired_ms.is_none()
             && !self.has_failing_workload()
+            && self.guest.mount_error.is_none()
             && (self.guest.settings.health.is_none() || self.guest.health == Health::Ready)
     }
 

@@ -27,7 +27,13 @@ impl State {
         })
     }
 
-    /// A suspended VM that fits no node boots again. Otherwise it waits for one that it fits.
+    /// A VM waits for a node that can load its memory. Only a fork that has never run has nothing of its own to lose.
+    pub(crate) fn boots_without_memory(&self, vm: &Vm) -> bool {
+        self.schema < 12
+            || self.fits_no_node(vm) && vm.guest.needs_identity && vm.guest.started.is_none()
+    }
+
+    /// Such a VM is placed anyway, so that its node reports the cause.
     pub(crate) fn fits_no_node(&self, vm: &Vm) -> bool {
         vm.memory.is_some()
             && self
@@ -103,7 +109,7 @@ impl State {
             .map(|it| it.2.clone())
     }
 
-    /// Why a hypervisor upgrade may make this suspended VM boot again.
+    /// Why a hypervisor upgrade may keep this suspended VM from resuming.
     pub(crate) fn upgrade_risk(&self, vm: &Vm) -> Option<String> {
         let hardware = vm.guest.hardware.as_ref().filter(|_| vm.memory.is_some())?;
         if vm.guest.settings.uses_runner_driver() {

@@ -31,11 +31,37 @@ pub enum ImageChange {
 pub(super) struct Entry {
     image: Image,
     is_retired: bool,
+    /// It was deleted, and only its kernel and initrd stay, for the recovery points and restored VMs that boot them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_held: bool,
 }
 
 impl State {
     pub(crate) fn images(&self) -> impl Iterator<Item = &Image> {
-        self.images.values().map(|it| &it.image)
+        self.images
+            .values()
+            .filter(|it| !it.is_held)
+            .map(|it| &it.image)
+    }
+
+    /// The deleted images that nothing boots any more.
+    pub(crate) fn unneeded_images(&self) -> Vec<Name> {
+        let mut held: std::collections::BTreeSet<&Name> = self
+            .images
+            .iter()
+            .filter(|it| it.1.is_held)
+            .map(|it| it.0)
+            .collect();
+        if !held.is_empty() {
+            for id in self
+                .archive
+                .kernel_images()
+                .chain(self.vms.values().flat_map(|it| it.images.values()))
+            {
+                held.remove(id);
+            }
+        }
+        held.into_iter().cloned().collect()
     }
 
     pub(crate) fn image(&self, id: &Name) -> Option<&Image> {
@@ -57,7 +83,7 @@ impl State {
     pub(super) fn change_image(&mut self, change: &ImageChange, at_ms: u64) -> Result<(), Refused> {
         let missing = |id: &Name| Refused::NoImage(id.to_string());
         match change {
-            ImageChange::Add(_) if self.images.len() >= VERSIONS_MAX => {
+            ImageChange::Add(_) if self.images().count() >= VERSIONS_MAX => {
                 return Err(Refused::TooManyImages(VERSIONS_MAX));
             }
             ImageChange::Add(image) => {
@@ -76,6 +102,7 @@ impl State {
                 self.images.entry(image.id.clone()).or_insert(Entry {
                     image,
                     is_retired: false,
+                    is_held: false,
                 });
             }
             ImageChange::Ready { id } => {
@@ -96,7 +123,13 @@ impl State {
                         vm: vm.spec.name.clone(),
                     });
                 }
-                (entry.image.is_ready, entry.is_retired) = (false, true);
+                match self.schema >= 12
+                    && entry.image.is_ready
+                    && self.archive.kernel_images().any(|it| it == id)
+                {
+                    true => entry.is_held = true,
+                    false => (entry.image.is_ready, entry.is_retired) = (false, true),
+                }
             }
             ImageChange::Remove { id } => {
                 self.images.remove(id);

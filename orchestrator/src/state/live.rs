@@ -22,6 +22,12 @@ pub(crate) enum LiveChange {
         generation: Generation,
         workload: Option<Box<Workload>>,
     },
+    /// Why the guest cannot mount some of its volumes.
+    MountError {
+        vm: Name,
+        generation: Generation,
+        error: Option<String>,
+    },
     /// Only the disks and mounts of the definition are new. A disk is added before the hypervisor has it, and removed after.
     Disks {
         vm: Box<VmDefinition>,
@@ -32,7 +38,7 @@ pub(crate) enum LiveChange {
 impl LiveChange {
     pub(super) fn vm(&self) -> &Name {
         match self {
-            Self::Workload { vm, .. } => vm,
+            Self::Workload { vm, .. } | Self::MountError { vm, .. } => vm,
             Self::Disks { vm, .. } => &vm.spec.name,
         }
     }
@@ -48,8 +54,9 @@ impl State {
     }
 
     pub(super) fn change_live(&mut self, change: &LiveChange, at_ms: u64) -> Result<(), Refused> {
-        let (LiveChange::Workload { generation, .. } | LiveChange::Disks { generation, .. }) =
-            change;
+        let (LiveChange::Workload { generation, .. }
+        | LiveChange::MountError { generation, .. }
+        | LiveChange::Disks { generation, .. }) = change;
         let name = change.vm();
         if self
             .vms
@@ -62,6 +69,19 @@ impl State {
         match change {
             LiveChange::Workload { workload, .. } => {
                 self.record_workload(name, workload.clone(), at_ms)
+            }
+            LiveChange::MountError { error, .. } => {
+                let was_mounted =
+                    std::mem::replace(&mut self.vm(name)?.guest.mount_error, error.clone())
+                        .is_none();
+                match error {
+                    Some(why) if was_mounted => {
+                        self.event(name, at_ms, format!("cannot mount {why}"));
+                    }
+                    Some(_) => {}
+                    None => self.event(name, at_ms, "all volumes are mounted".to_owned()),
+                }
+                Ok(())
             }
             LiveChange::Disks { vm, .. } => self.change_disks(vm, *generation, at_ms),
         }

@@ -7,9 +7,22 @@ use std::ops::Bound;
 
 use blixard_api::image::BUILT_IN;
 use blixard_api::model::Name;
+use serde::{Deserialize, Serialize};
 
 use super::namespaces::DEFAULT;
 use super::{Kind, ResourceError, State};
+
+/// How many deletions are remembered, and for how long.
+const DELETIONS_MAX: usize = 4096;
+const DELETION_MS: u64 = 7 * 24 * 3_600_000;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Deletion {
+    kind: Kind,
+    name: Name,
+    namespace: Name,
+    at_ms: u64,
+}
 
 impl State {
     /// `None` for a resource of the whole cluster.
@@ -122,6 +135,45 @@ impl State {
             ));
         }
         Ok(found.pop().unwrap_or(own))
+    }
+
+    /// Another namespace in which a resource with the name of `key` was deleted lately. A request that names no namespace
+    /// may be meant for that one.
+    pub(crate) fn deleted_namesake(&self, kind: Kind, key: &Name, now_ms: u64) -> Option<&Name> {
+        let home = self
+            .scope_of(kind, key)
+            .filter(|it| *it != DEFAULT.as_str())?;
+        let recent = self.deletions.iter().filter(|it| {
+            it.kind == kind
+                && it.name.as_str() == key.local()
+                && now_ms.saturating_sub(it.at_ms) < DELETION_MS
+        });
+        recent
+            .map(|it| &it.namespace)
+            .find(|it| it.as_str() != home)
+    }
+
+    pub(super) fn record_deletion(&mut self, kind: Kind, key: &Name, at_ms: u64) {
+        let (name, namespace) = (key.to_local(), self.home(kind, key));
+        self.deletions
+            .retain(|it| (it.kind, &it.name, &it.namespace) != (kind, &name, &namespace));
+        if self.deletions.len() == DELETIONS_MAX {
+            // The namespace that deletes most loses its oldest record, so that it cannot push out those of the others.
+            let mut counts = std::collections::BTreeMap::<&Name, usize>::new();
+            self.deletions
+                .iter()
+                .for_each(|it| *counts.entry(&it.namespace).or_default() += 1);
+            let oldest = (0..DELETIONS_MAX)
+                .rev()
+                .max_by_key(|at| counts[&self.deletions[*at].namespace]);
+            self.deletions.remove(oldest.unwrap_or(0));
+        }
+        self.deletions.push_back(Deletion {
+            kind,
+            name,
+            namespace,
+            at_ms,
+        });
     }
 
     /// An event does not name its subject's kind, so all resources with an unqualified key have to agree.

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::{Kind, ResourceError, State};
 
 pub(super) const NETWORKS_MAX: usize = 256;
+pub(crate) const DEFAULT_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 208, 0, 0), 12);
+pub(crate) const DEFAULT_PREFIX: u8 = 20;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -115,3 +115,46 @@ fn a_kept_disk_keeps_its_size_and_image_version() {
         (json!({"lab__a": "v1"}), 1)
     );
 }
+
+#[test]
+fn a_function_counts_at_its_largest_version_with_an_alias() {
+    let mut state = cluster();
+    apply(
+        &mut state,
+        json!({"tenancy": {"put_namespace": {"name": "lab", "quota": {"memory_mb": 512}}}}),
+    )
+    .unwrap();
+    for (id, memory_mb, instances) in [(1, 512, 1), (2, 128, 4)] {
+        let spec = json!({"name": "lab__f", "runtime": "nix", "handler": "default.nix", "memory_mb": memory_mb, "max_instances": instances});
+        let version = json!({"id": format!("f{id}"), "number": id, "created_ms": 0, "platform": "p", "cpus": 1, "memory_mb": memory_mb, "timeout_s": 30, "digest": "d"});
+        apply(
+            &mut state,
+            json!({"function": {"begin": {"name": "lab__f", "id": version["id"], "node": 1}}}),
+        )
+        .unwrap();
+        let mut publish = |percent| {
+            apply(
+                &mut state,
+                json!({"function": {"publish": {"spec": spec, "percent": percent, "version": version}}}),
+            )
+        };
+        assert!(id == 1 || publish(50).unwrap_err().contains("of memory"));
+        publish(100).unwrap();
+    }
+    let error = apply(
+        &mut state,
+        json!({"function": {"rollback": {"name": "lab__f"}}}),
+    )
+    .unwrap_err();
+    assert!(error.contains("of memory"), "{error}");
+    let function = state.functions.all.values().next().unwrap();
+    assert_eq!(
+        Vec::from_iter(
+            function
+                .versions
+                .iter()
+                .map(|it| state.has_quota_for(function, it))
+        ),
+        [false, true]
+    );
+}

@@ -29,6 +29,12 @@ pub(super) enum Demand<'a> {
     /// A VM, including the disks that it has yet to create.
     Vm(&'a VmSpec),
     Function(&'a FunctionSpec),
+    /// A function whose instances can be larger than its spec says.
+    Instances {
+        spec: &'a FunctionSpec,
+        cpus: u32,
+        memory_mb: u64,
+    },
     Disk(&'a Name, f64),
     Snapshots(&'a Name, u64),
     /// By image ID.
@@ -123,7 +129,10 @@ impl State {
                 }
                 Demand::SavedMemory(vm, _) | Demand::Checkpoints(vm, _) => _ = vms.insert(vm),
                 Demand::Disk(disk, _) | Demand::Snapshots(disk, _) => disks.push(disk),
-                Demand::Function(_) | Demand::Image(..) | Demand::Versions(..) => {}
+                Demand::Function(_)
+                | Demand::Instances { .. }
+                | Demand::Image(..)
+                | Demand::Versions(..) => {}
             }
         }
         let pending = vms.iter().filter_map(|it| self.vms.get(*it)?.next.as_ref());
@@ -172,7 +181,10 @@ impl State {
             .iter()
             .filter(|it| has(Kind::Function, it.0))
         {
-            costs.add(self, Demand::Function(&it.spec));
+            costs.add(
+                self,
+                it.demand(&it.spec, it.aliased().filter(|_| self.schema >= 12)),
+            );
             costs.add(
                 self,
                 Demand::Versions(name, it.versions.iter().map(|it| it.memory_mb).sum()),
@@ -213,15 +225,21 @@ impl<'a> Costs<'a> {
                     false => state.new_disk_gb(disk),
                 }
             }),
-            Demand::Function(spec) => {
+            Demand::Function(spec) => self.add(
+                state,
+                Demand::Instances {
+                    spec,
+                    cpus: spec.cpus,
+                    memory_mb: spec.memory_mb,
+                },
+            ),
+            Demand::Instances {
+                spec,
+                cpus,
+                memory_mb,
+            } => {
                 let instances = u64::from(spec.max_instances);
-                let cost = [
-                    0,
-                    1,
-                    instances * u64::from(spec.cpus),
-                    instances * spec.memory_mb,
-                    0,
-                ];
+                let cost = [0, 1, instances * u64::from(cpus), instances * memory_mb, 0];
                 self.raise("function", &spec.name, cost);
             }
             Demand::Disk(name, size_gb) => {

@@ -86,6 +86,10 @@ pub enum ResourceError {
     Attached(Name, Name),
     #[error("function `{0}` has no version or alias `{1}`; see `blixard fn show {0}`")]
     NoVersion(Name, String),
+    #[error(
+        "version {1} of function `{0}` is larger than its namespace's quota counts; give that version an alias first"
+    )]
+    UncountedVersion(Name, u32),
     #[error("function `{0}` has no earlier version to roll back to")]
     NoEarlierVersion(Name),
     #[error("function `{0}` has reached its limit of 16 aliases; delete one first")]

@@ -117,6 +117,8 @@ pub(crate) struct Template {
 pub(crate) enum Provisional {
     Started,
     Restored,
+    /// It was paused, and pauses again if no client connects.
+    Resumed,
 }
 
 impl SandboxChange {
@@ -171,6 +173,7 @@ impl Vm {
     pub(super) fn update_expiry(
         &mut self,
         wanted: Wanted,
+        schema: u32,
         at_ms: u64,
     ) -> Result<(), ResourceError> {
         match (&mut self.guest.role, pauses(self.wanted), pauses(wanted)) {
@@ -178,7 +181,12 @@ impl Vm {
                 return Err(ResourceError::Template(self.spec.name.clone()));
             }
             (Some(Role::Sandbox(it)), false, true) => it.ends_ms = at_ms,
-            (Some(Role::Sandbox(it)), true, false) => it.renew(at_ms),
+            (Some(Role::Sandbox(it)), true, false) => {
+                it.renew(at_ms);
+                if schema >= 12 {
+                    it.provisional = Some(Provisional::Resumed);
+                }
+            }
             _ => {}
         }
         Ok(())
@@ -384,7 +392,16 @@ impl State {
             .sandbox()
             .and_then(|it| {
                 it.then
-                    .or((it.provisional == Some(Provisional::Restored)).then_some(Wanted::Asleep))
+                    .filter(|_| it.provisional != Some(Provisional::Resumed) || vm.memory.is_none())
+                    .or(match it.provisional {
+                        Some(Provisional::Resumed)
+                            if vm.memory.is_some() || vm.runs_at().is_some() =>
+                        {
+                            Some(Wanted::Suspended)
+                        }
+                        Some(Provisional::Resumed | Provisional::Restored) => Some(Wanted::Asleep),
+                        Some(Provisional::Started) | None => None,
+                    })
             })
             .filter(|_| !vm.is_paused())
         {

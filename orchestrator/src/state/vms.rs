@@ -203,6 +203,7 @@ impl State {
         }
         let forgets_at_once = self.schema >= 3;
         let shows_cleanup = self.schema >= 6;
+        let schema = self.schema;
         let vm = self.vm(name)?;
         if vm.wanted == Wanted::Deleted && wanted != Wanted::Deleted {
             return Err(Refused::Deleted(name.clone()));
@@ -219,10 +220,14 @@ impl State {
         if vm.wanted == wanted {
             return Ok(());
         }
-        if wanted == Wanted::Suspended && vm.phase != Phase::Running {
+        // A resume that has not used the saved memory yet can be cancelled.
+        if wanted == Wanted::Suspended
+            && vm.phase != Phase::Running
+            && !(schema >= 12 && vm.wanted == Wanted::Running && vm.memory.is_some())
+        {
             return Err(Refused::NotRunning(name.clone()));
         }
-        vm.update_expiry(wanted, at_ms)?;
+        vm.update_expiry(wanted, schema, at_ms)?;
         vm.wanted = wanted;
         vm.why = None;
         vm.unfit.clear();
@@ -451,7 +456,7 @@ impl State {
         vm.guest.health = Health::Starting;
         vm.guest.earlier_nodes.clear();
         if reclaimed.is_none() && vm.memory.is_none() && vm.wanted == Wanted::Running {
-            vm.guest.workload = None;
+            (vm.guest.workload, vm.guest.mount_error) = (None, None);
         }
         vm.placement = Some(Placement {
             node,
@@ -513,6 +518,7 @@ impl State {
         self.keep_as_volumes(name, |vm, disk| !vm.created.contains(disk));
         self.forget_replica(name);
         self.checkpoints.remove(name);
+        self.archive.forget_snapshots_of(name);
         if let Some(vm) = self.vms.remove(name) {
             self.forget_vm_exports(&vm);
             for disk in &vm.spec.disks {

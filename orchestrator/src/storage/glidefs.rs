@@ -100,7 +100,7 @@ impl GlideFs {
 
     /// Takes a named snapshot of a disk.
     pub async fn snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
-        let path = format!("{disk}/snapshots");
+        let path = format!("{disk}/snapshots?member=true");
         let body = json!({"name": name});
         self.ask(Method::POST, &path, Some(body)).await.map(drop)
     }
@@ -112,7 +112,7 @@ impl GlideFs {
     }
 
     pub async fn delete_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
-        let path = format!("{disk}/snapshots/{name}");
+        let path = format!("{disk}/snapshots/{name}?member=true");
         self.ask(Method::DELETE, &path, None).await.map(drop)
     }
 
@@ -140,6 +140,61 @@ impl GlideFs {
 }
 
 impl GlideFs {
+    /// Takes the disk's whole group. With `member=true` in the query, the other members keep their generations.
+    pub(crate) async fn promote(
+        &self,
+        disk: &Name,
+        generation: Generation,
+        query: &str,
+    ) -> Result<Option<u64>, DiskError> {
+        // Not `done`, which ignores a missing disk: a VM must not start without all its disks.
+        cut(
+            disk,
+            self.ask(
+                Method::POST,
+                &format!("{disk}/promote?{query}"),
+                Some(json!({"generation": generation})),
+            )
+            .await,
+        )
+    }
+
+    /// With no other disks, this takes the disk out of its group. `None`: the server is too old.
+    pub(crate) async fn regroup(
+        &self,
+        disk: &Name,
+        others: &[Name],
+    ) -> Result<Option<bool>, ClientError> {
+        match self
+            .ask(
+                Method::PUT,
+                &format!("{disk}/group"),
+                Some(json!({"with": others})),
+            )
+            .await
+        {
+            Err(error) if error.is_absent() => Ok(None),
+            response => Ok(response?["changed"].as_bool()),
+        }
+    }
+
+    /// Keeps the current content as the snapshot `before`.
+    pub(crate) async fn roll_back(
+        &self,
+        disk: &Name,
+        snapshot: &str,
+        before: Option<&str>,
+    ) -> Result<(), ClientError> {
+        self.regroup(disk, &[]).await?;
+        self.ask(
+            Method::POST,
+            &format!("{disk}/restore"),
+            Some(json!({"snapshot": snapshot, "before": before})),
+        )
+        .await
+        .map(drop)
+    }
+
     /// Whether a purged volume has this name.
     pub(crate) async fn is_purged(&self, export: &Name) -> bool {
         let found = self.ask(Method::GET, export.as_str(), None).await;
@@ -180,11 +235,7 @@ impl GlideFs {
 
 impl Storage for GlideFs {
     async fn open(&self, disk: &Name, generation: Generation) -> Result<Option<u64>, DiskError> {
-        let path = format!("{disk}/promote");
-        let order = json!({"generation": generation});
-        // Not `done`, which ignores a missing disk: a VM must not start without all its disks.
-        let opened = self.ask(Method::POST, &path, Some(order)).await;
-        cut(disk, opened)
+        self.promote(disk, generation, "member=true").await
     }
 
     async fn open_without_journal(
@@ -192,11 +243,8 @@ impl Storage for GlideFs {
         disk: &Name,
         generation: Generation,
     ) -> Result<Option<u64>, DiskError> {
-        let (path, order) = (
-            format!("{disk}/promote?without_journal=true"),
-            json!({"generation": generation}),
-        );
-        cut(disk, self.ask(Method::POST, &path, Some(order)).await)
+        self.promote(disk, generation, "member=true&without_journal=true")
+            .await
     }
 
     async fn check_store(&self) -> Result<(), DiskError> {
@@ -266,13 +314,16 @@ impl Storage for GlideFs {
     }
 
     async fn restore_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
-        self.ask(
-            Method::POST,
-            &format!("{disk}/restore"),
-            Some(json!({"snapshot": name})),
-        )
-        .await
-        .map(drop)
+        self.roll_back(disk, name, None).await
+    }
+
+    async fn group(&self, disks: &[Name]) -> Result<Option<bool>, DiskError> {
+        let [first, others @ ..] = disks else {
+            return Ok(Some(false));
+        };
+        self.regroup(first, others)
+            .await
+            .map_err(|error| failed(first, &error))
     }
 
     async fn fork_disk(&self, disk: &DiskSpec, request_id: &str) -> Result<(), ClientError> {
@@ -382,12 +433,15 @@ impl Storage for GlideFs {
 
     async fn delete(&self, disk: &Name, generation: Generation) -> Result<(), DiskError> {
         // Promote first, so that a stale request deletes nothing and a disk whose owner is lost can still be deleted.
-        let path = format!("{disk}/promote?without_journal=true");
+        let path = format!("{disk}/promote?member=true&without_journal=true");
         let order = json!({"generation": generation});
         let ours = match self.ask(Method::POST, &path, Some(order)).await {
             Ok(ours) => ours,
             Err(error) => return done(disk, Err(error)),
         };
+        if !ours["group"].is_null() {
+            self.group(std::slice::from_ref(disk)).await?;
+        }
         // The volume id guards against reuse of the name. Unpublished writes are discarded too.
         let volume = ours["volume"].as_str().unwrap_or_default();
         let path = format!("{disk}?purge=true&accept_loss=true&volume={volume}");

@@ -44,7 +44,11 @@ impl Fork {
                 .collect::<Result<_, _>>()?,
             None => vec![self.new.clone()],
         };
-        let is_suspended = look(context, &self.name, None).await?.wanted == Wanted::Suspended;
+        let source = look(context, &self.name, None).await?;
+        let (is_suspended, has_several_disks) = (
+            source.wanted == Wanted::Suspended,
+            source.spec.disks.len() > 1,
+        );
         if self.snapshot.is_none() && self.with_memory && is_suspended {
             wait::until(
                 context,
@@ -54,8 +58,13 @@ impl Fork {
             )
             .await?;
         }
-        match self.snapshot.is_none() && (self.count.is_some() || self.with_memory && !is_suspended)
-        {
+        match self.snapshot.is_none()
+            && (self.count.is_some()
+                || if self.with_memory {
+                    !is_suspended
+                } else {
+                    has_several_disks
+                }) {
             true => Box::pin(self.fork_temporary_snapshot(context, &names)).await?,
             false => {
                 self.create(context, &names, self.snapshot.as_deref())

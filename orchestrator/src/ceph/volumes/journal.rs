@@ -118,6 +118,8 @@ impl Volumes {
             },
         );
         if self.request::<Value>(Method::GET, &path, None).await?["durability"] != wanted {
+            // A group has one durability.
+            self.regroup(&self.export(disk), &[]).await?;
             self.request::<Value>(Method::PUT, &path, Some(&json!({ "durability": wanted })))
                 .await?;
         }

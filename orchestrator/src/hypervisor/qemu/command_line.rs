@@ -141,7 +141,7 @@ impl Machine<'_> {
             add(
                 "-object",
                 format!(
-                    "memory-backend-file,id={RAM_BLOCK},size={},mem-path={RAM_FILE},share=off,x-use-canonical-path-for-ramblock-id=off",
+                    "memory-backend-file,id={RAM_BLOCK},size={},mem-path={RAM_FILE},share=off,merge=off,x-use-canonical-path-for-ramblock-id=off",
                     image.bytes
                 ),
             );

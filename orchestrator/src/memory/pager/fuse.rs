@@ -128,6 +128,17 @@ impl Filesystem for Ram {
         _: i32,
         reply: ReplyEmpty,
     ) {
-        reply.ok();
+        match ksm_maps_zero_pages() {
+            true => reply.error(fuser::Errno::EOPNOTSUPP),
+            false => reply.ok(),
+        }
     }
+}
+
+/// KSM can replace a page that a guest has zeroed by the kernel's zero page. A hole punch unmaps such pages in every process
+/// that maps the file, so another guest would get its old content back. QEMU opts out of KSM, but a service manager can override that.
+fn ksm_maps_zero_pages() -> bool {
+    ["use_zero_pages", "ksm_zero_pages"].iter().any(|it| {
+        std::fs::read_to_string(format!("/sys/kernel/mm/ksm/{it}")).is_ok_and(|it| it.trim() != "0")
+    })
 }

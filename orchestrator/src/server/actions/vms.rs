@@ -162,8 +162,21 @@ async fn fork(
         body.name =
             Box::pin(node.admit_fork(&beside(&node, &caller, &key), &key, &body.name)).await?;
     }
-    match body.snapshot.as_deref().filter(|_| body.with_memory) {
-        Some(name) => Box::pin(node.fork_checkpoint(&key, name, &body, &options))
+    let is_recorded = body.snapshot.is_some()
+        && node
+            .read(|state| {
+                state
+                    .snapshot_of(state.vms.get(&key)?, body.snapshot.as_ref()?)
+                    .map(drop)
+            })
+            .await?
+            .is_some();
+    match body
+        .snapshot
+        .as_deref()
+        .filter(|_| body.with_memory || is_recorded)
+    {
+        Some(name) => Box::pin(node.fork_snapshot(&key, name, &body, &options))
             .await
             .map(Json),
         None => node.fork(&key, body, &options).await.map(Json),

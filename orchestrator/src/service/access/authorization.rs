@@ -120,7 +120,16 @@ impl Caller {
                 Some(state.key_of_reference(Some(namespace), kind, &name.to_local(), now_ms()))
                     .filter(|it| state.is_visible(namespace, kind, it))
             }
-            None => Some(state.find_anywhere(kind, name, now_ms())?),
+            None => {
+                let key = state.find_anywhere(kind, name, now_ms())?;
+                if let Some(namespace) = state.deleted_namesake(kind, &key, now_ms()) {
+                    let home = state.home(kind, &key);
+                    return Err(ApiError::not_found(format!(
+                        "{kind} `{name}` was deleted from namespace `{namespace}`; for the one in `{home}`, add --namespace {home}"
+                    )));
+                }
+                Some(key)
+            }
         };
         Ok(key
             .filter(|it| self.sees(state, kind, it))

@@ -1,4 +1,4 @@
-//! Takes, forks and restores snapshots that include a VM's memory.
+//! Takes snapshots that include a VM's memory, and forks snapshots.
 
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use crate::state::{
     ArchiveChange, Checkpoint, CheckpointChange, Done, Memory, Phase, State, Vm, VolumeOutcome,
     Wanted,
 };
+use crate::state::{Change, SnapshotChange};
 use crate::storage::Storage as _;
 
 /// For one VM. Its memory volume also needs snapshots for images and backups.
@@ -72,7 +73,7 @@ impl Node {
                 .await?
         {
             for volume in volumes(vm) {
-                self.disks.remove_snapshot(&volume, name).await.ok();
+                self.remove_snapshot(&volume, name).await.ok();
             }
         }
         outcome
@@ -92,6 +93,8 @@ impl Node {
             .map_err(failed)?;
         // An interrupted deletion may have left a snapshot with this name.
         self.disks.remove_snapshot(&volume.name, name).await.ok();
+        // The disks may be forked without this memory.
+        self.guests.sync(&self.cluster, vm).await;
         // This shortens the pause.
         try_join_all(vm.spec.disks.iter().map(|it| self.disks.drain(&it.name))).await?;
 
@@ -100,7 +103,8 @@ impl Node {
         self.check_undisturbed(vm).await?;
         self.hypervisor.pause(&instance).await.map_err(failed)?;
         let write = Box::pin(volume.write(&self.hypervisor, &instance, &paging));
-        let write_max = PAUSE_MAX + Duration::from_secs(vm.spec.memory_mb / COPY_MB_PER_S_MIN);
+        let write_max = crate::hypervisor::STALL_MAX
+            + Duration::from_secs(vm.spec.memory_mb / COPY_MB_PER_S_MIN);
         let (bytes, _) = tokio::select! {
             written = write => written.map_err(failed)?,
             () = self.until_unwanted(key) => return Err(changing(key)),
@@ -121,7 +125,7 @@ impl Node {
             return Err(changing(key));
         }
         self.check_undisturbed(vm).await?;
-        self.hypervisor.resume(&instance).await.map_err(failed)?;
+        self.hypervisor.resume(&instance).await.ok();
         drop(hold);
         self.refresh_guest(vm, &instance).await;
 
@@ -180,6 +184,7 @@ impl Node {
     }
 
     async fn record_checkpoint(&self, vm: &Vm, name: &str, bytes: u64) -> Result<()> {
+        self.record_snapshot(vm, name).await?;
         let checkpoint = Box::new(Checkpoint::of(
             vm,
             bytes,
@@ -206,7 +211,7 @@ impl Node {
         name: &str,
         options: &Options,
     ) -> Result<()> {
-        let (vm, other) = self.locate_disks(key, options).await?;
+        let (vm, other) = self.locate_snapshots(key, options).await?;
         let (vm, volume) = (&*Box::new(vm), &key.of_memory());
         if other.is_some()
             || self
@@ -249,7 +254,7 @@ impl Node {
     }
 
     /// A former owner may have a stale list of snapshots, so the node of a running source does this.
-    pub(crate) async fn fork_checkpoint(
+    pub(crate) async fn fork_snapshot(
         &self,
         key: &Name,
         name: &str,
@@ -279,43 +284,53 @@ impl Node {
                 .ask_with_code(Method::POST, &path, Some(&body))
                 .await?);
         }
-        self.create_from_checkpoint((key, name), request, id).await
+        self.create_from_snapshot((key, name), request, id).await
     }
 
-    async fn create_from_checkpoint(
+    async fn create_from_snapshot(
         &self,
         (key, name): (&Name, &str),
         request: &Fork,
         id: String,
     ) -> Result<Done> {
-        let checkpoint = Box::pin(self.find_checkpoint(key, name)).await?;
-        let mut vm = Box::new(
-            checkpoint
-                .vm
-                .fork(&request.name, Some(name))
-                .map_err(ApiError::invalid)?,
-        );
-        vm.settings.hostname = None;
-        vm.settings.egress = self.find_vm(key).await?.guest.settings.egress;
-        self.read(|state| state.may_create(&vm)).await??;
-        let (vm, id) = (&vm, &id);
-        let create = |forked: Option<_>| async move {
-            let (checkpoint, memory) = forked
-                .filter(|it: &(_, _)| it.0 == checkpoint)
-                .ok_or_else(|| changing(key))?;
-            Ok(self
-                .cluster
-                .submit(
-                    Some(id.clone()),
-                    CheckpointChange::Fork {
-                        vm: vm.clone(),
-                        checkpoint,
-                        memory,
-                    },
-                )
-                .await?)
+        let checkpoint = match request.with_memory {
+            true => Some(Box::pin(self.find_checkpoint(key, name)).await?),
+            false => None,
         };
-        Box::pin(self.fork_volumes(&vm.spec, Some((key, name)), id, create)).await
+        let source = Box::new(self.find_vm(key).await?);
+        let (plan, schema) = self.cluster.known().look(|state| {
+            let plan = state.plan_snapshot(&source, name, Some(&request.name))?;
+            state.may_fork(&plan).map(|()| (plan, state.schema))
+        })?;
+        let (spec, id) = (
+            Box::new(VmSpec {
+                disks: plan.forks.iter().map(|it| it.0.clone()).collect(),
+                ..plan.vm.spec.clone()
+            }),
+            &id,
+        );
+        let create = |memory: Option<(Box<Checkpoint>, Memory)>| async move {
+            let change: Change = match memory {
+                _ if memory.as_ref().map(|it| &it.0) != checkpoint.as_ref() => {
+                    return Err(changing(key));
+                }
+                Some((checkpoint, memory)) if schema < 12 => CheckpointChange::Fork {
+                    vm: Box::new(plan.vm),
+                    checkpoint,
+                    memory,
+                }
+                .into(),
+                memory => SnapshotChange::Fork { plan, memory }.into(),
+            };
+            Ok(self.cluster.submit(Some(id.clone()), change).await?)
+        };
+        Box::pin(self.fork_volumes(
+            &spec,
+            request.with_memory.then_some((key, name)),
+            id,
+            create,
+        ))
+        .await
     }
 
     /// Forks the disks of a new VM, and the memory of a source's checkpoint. Deletes them unless `create` records the VM.
@@ -362,60 +377,26 @@ impl Node {
         outcome
     }
 
-    /// Rolls a stopped VM back, and resumes it. Each disk keeps its current content as another snapshot.
-    pub(super) async fn restore_checkpoint(
-        &self,
-        vm: &Vm,
-        name: &str,
-        options: &Options,
-    ) -> Result<Done> {
-        let key = &vm.spec.name;
-        let restore = || {
-            Box::pin(async move {
-                let (checkpoint, now) = (
-                    Box::pin(self.find_checkpoint(key, name)).await?,
-                    Box::new(self.find_vm(key).await?),
-                );
-                if now.memory.is_some() {
-                    return Err(ApiError::conflict(format!(
-                        "VM `{key}` is suspended; discard its memory with `blixard vm stop {key} --now` first"
-                    )));
-                } else if !checkpoint.fits(&now) {
-                    return Err(ApiError::conflict(format!(
-                        "VM `{key}` has had its hardware or settings changed since `{name}`; change them back, or fork the snapshot"
-                    )));
-                }
-                let volume = MemoryVolume::of(&self.disks, &vm.spec);
-                let before = self.disks.list_snapshots(&volume.name).await?;
-                self.disks.restore_snapshot(&volume.name, name).await?;
-                for it in self.disks.list_snapshots(&volume.name).await? {
-                    if before.iter().all(|old| old.name != it.name) {
-                        self.disks.remove_snapshot(&volume.name, &it.name).await?;
-                    }
-                }
-                for (done, disk) in vm.spec.disks.iter().enumerate() {
-                    self.disks.restore_snapshot(&disk.name, name).await.map_err(|error| failed(format!("{error}; {done} of the VM's disks are rolled back already, so repeat this before you start it")))?;
-                }
-                let memory = volume.with_cuts(checkpoint.bytes).await.map_err(failed)?;
-                Ok(self
-                    .cluster
-                    .submit(None, CheckpointChange::Restore { checkpoint, memory })
-                    .await
-                    .map(drop)?)
-            })
-        };
-        Box::pin(self.find_checkpoint(key, name)).await?;
-        self.while_locked(vm, options, restore).await
-    }
-
-    async fn find_checkpoint(&self, key: &Name, name: &str) -> Result<Box<Checkpoint>> {
+    pub(super) async fn find_checkpoint(&self, key: &Name, name: &str) -> Result<Box<Checkpoint>> {
         let vm = Box::new(self.find_vm(key).await?);
         let found = self
             .cluster
             .known()
             .look(|state| state.checkpoint(key, name).cloned().map(Box::new));
         let found = found.ok_or_else(|| ApiError::not_found(format!("VM `{key}` has no snapshot `{name}` with memory; see `blixard vm snapshot list {key}`")))?;
-        match found.taken_at == self.snapshot_times(&vm.spec, name).await? {
+        let disks = self
+            .cluster
+            .known()
+            .look(|state| state.snapshot_disks(&vm, name));
+        let times = self.times_on(disks.clone(), name).await?;
+        match found
+            .vm
+            .spec
+            .disks
+            .iter()
+            .map(|it| found.taken_at.get(&it.name))
+            .eq(disks.iter().map(|it| times.get(it)))
+        {
             true => Ok(found),
             false => Err(ApiError::conflict(format!(
                 "a disk of `{key}@{name}` was detached, or its snapshot deleted or replaced, so the memory no longer fits; take another snapshot"
@@ -439,16 +420,31 @@ impl Node {
     }
 
     /// Opens the volumes of a VM that is on no node, and keeps it from starting meanwhile.
-    async fn while_locked<F: Future<Output = Result<()>>>(
+    pub(super) async fn while_locked<F: Future<Output = Result<()>>>(
         &self,
         vm: &Vm,
         options: &Options,
         work: impl FnOnce() -> F,
     ) -> Result<Done> {
-        let all = &volumes(vm);
+        let has_memory = vm.memory.is_some()
+            || self
+                .cluster
+                .known()
+                .look(|state| state.checkpoints.contains_key(&vm.spec.name));
+        let all = &Vec::from_iter(
+            vm.existing_disks()
+                .cloned()
+                .chain(has_memory.then(|| vm.spec.name.of_memory())),
+        );
+        let first = &vm
+            .spec
+            .disks
+            .first()
+            .ok_or_else(|| changing(&vm.spec.name))?
+            .name;
         let lock = |token| {
             ArchiveChange::LockVm {
-                disk: all[0].clone(),
+                disk: first.clone(),
                 node: self.cluster.me,
                 token,
             }
@@ -464,7 +460,7 @@ impl Node {
             }
             outcome.map(|()| VolumeOutcome::Unchanged)
         };
-        Box::pin(self.with_lock(&all[0], lock, options, work)).await
+        Box::pin(self.with_lock(first, lock, options, work)).await
     }
 }
 

@@ -87,7 +87,7 @@ impl Node {
                 let _hold = self.holds.acquire(&vm.spec.name).await;
                 if let Ok(generation) = self.check_undisturbed(&vm).await
                     && let Err(error) =
-                        Box::pin(self.hotplug(&vm.spec.name, generation).restore()).await
+                        Box::pin(self.hotplug(&vm.spec.name, generation).restore(None)).await
                 {
                     tracing::info!(vm = %vm.spec.name, %error, "cannot check the disks of the running VM");
                 }

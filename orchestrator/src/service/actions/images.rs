@@ -284,13 +284,21 @@ impl Node {
         Ok(image)
     }
 
-    async fn purge_image(&self, id: &Name) -> Result<()> {
+    /// Keeps the kernel and initrd for as long as a recovery point boots them.
+    pub(crate) async fn purge_image(&self, id: &Name) -> Result<()> {
         self.change_image(ImageChange::Retire { id: id.clone() })
             .await?;
-        let is_shared = self.read(|state| state.is_shared(id)).await?;
+        let (is_shared, is_held) = self
+            .read(|state| {
+                (
+                    state.is_shared(id),
+                    state.image(id).is_some_and(|it| it.is_ready),
+                )
+            })
+            .await?;
         for part in [Part::Disk, Part::Kernel, Part::Initrd]
             .into_iter()
-            .filter(|_| !is_shared)
+            .filter(|it| !is_shared && (!is_held || *it == Part::Disk))
         {
             // A later attempt has a higher generation, so it can take over from a node that failed.
             let deleted = self
@@ -299,6 +307,9 @@ impl Node {
                 .await;
             deleted
                 .map_err(|error| ApiError::internal(format!("{error}; run the delete again")))?;
+        }
+        if is_held {
+            return Ok(());
         }
         self.change_image(ImageChange::Remove { id: id.clone() })
             .await

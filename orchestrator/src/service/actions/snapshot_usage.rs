@@ -68,7 +68,7 @@ impl Node {
         for disk in &vm.spec.disks {
             self.check_restore_quota(caller, &disk.name).await?;
         }
-        let done = Box::pin(self.restore_checkpoint(&vm, snapshot, options)).await?;
+        let done = Box::pin(self.roll_back_vm(&vm, snapshot, options)).await?;
         for disk in &vm.spec.disks {
             Box::pin(self.count_snapshots(caller, &disk.name, false)).await?;
         }
@@ -111,10 +111,17 @@ impl Node {
     ) -> Result<()> {
         caller.may_change_snapshot(snapshot)?;
         Box::pin(self.reclaim_idle_disks(vm)).await?;
+        let source = Box::new(self.find_vm(vm).await?);
+        let mut disks = self
+            .cluster
+            .known()
+            .look(|state| state.snapshot_disks(&source, snapshot));
         Box::pin(self.delete_checkpoint(vm, snapshot, options)).await?;
         Box::pin(self.delete_snapshot(vm, snapshot, options)).await?;
-        for disk in self.find_vm(vm).await?.spec.disks {
-            Box::pin(self.count_snapshots(caller, &disk.name, false)).await?;
+        self.read(|state| disks.retain(|it| state.exists(Kind::Volume, it)))
+            .await?;
+        for disk in disks {
+            Box::pin(self.count_snapshots(caller, &disk, false)).await?;
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ use serde_json::json;
 use crate::hypervisor::{Hypervisor, Status, VmInstance};
 use crate::service::resources::names::Link;
 use crate::service::{ApiError, Node, Result, random_token};
+use crate::state::SnapshotChange;
 use crate::state::{
     ArchiveChange, Command, Define, Done, Footprint, Kind, Memory, Phase, Refused, Vm, Wanted,
 };
@@ -42,7 +43,52 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         self.check_snapshot_name(&vm, snapshot).await?;
         let disks = Vec::from_iter(vm.spec.disks.iter().map(|it| it.name.clone()));
         Box::pin(self.snapshot_together(&vm, &disks, snapshot)).await?;
+        self.record_snapshot(&vm, snapshot).await?;
         Ok(request)
+    }
+
+    /// Does nothing until every node is upgraded.
+    pub(super) async fn record_snapshot(&self, vm: &Vm, name: &str) -> Result<()> {
+        let disks = Vec::from_iter(vm.spec.disks.iter().map(|it| it.name.clone()));
+        let saved = Box::new(
+            self.cluster
+                .known()
+                .look(|state| state.save_vm(vm, &disks, crate::clock::now_ms())),
+        );
+        match self
+            .cluster
+            .submit(
+                None,
+                SnapshotChange::Add {
+                    name: name.to_owned(),
+                    saved,
+                },
+            )
+            .await
+        {
+            Ok(_) | Err(crate::cluster::raft::AskError::TooNew) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Older versions recorded no disks with a snapshot, so this does it before they change. It must not block the change.
+    pub(crate) async fn record_older_snapshots(&self, vm: &Vm) {
+        let record = async {
+            for Snapshot { name, .. } in self
+                .list_snapshots(&vm.spec.name, &Options::default())
+                .await?
+            {
+                if self
+                    .cluster
+                    .known()
+                    .look(|state| state.snapshot_of(vm, &name).is_none())
+                {
+                    self.record_snapshot(vm, &name).await?;
+                }
+            }
+            Result::<()>::Ok(())
+        };
+        tokio::time::timeout(PAUSE_MAX, Box::pin(record)).await.ok();
     }
 
     pub(in crate::service) async fn snapshot_times(
@@ -50,15 +96,24 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         vm: &VmSpec,
         name: &str,
     ) -> Result<BTreeMap<Name, String>> {
+        self.times_on(vm.disks.iter().map(|it| it.name.clone()).collect(), name)
+            .await
+    }
+
+    pub(super) async fn times_on(
+        &self,
+        disks: Vec<Name>,
+        name: &str,
+    ) -> Result<BTreeMap<Name, String>> {
         let mut times = BTreeMap::new();
-        for disk in &vm.disks {
+        for disk in disks {
             let found = self
                 .disks
-                .list_snapshots(&disk.name)
+                .list_snapshots(&disk)
                 .await?
                 .into_iter()
                 .find(|it| it.name == name);
-            times.extend(found.map(|it| (disk.name.clone(), it.taken_at)));
+            times.extend(found.map(|it| (disk, it.taken_at)));
         }
         Ok(times)
     }
@@ -67,6 +122,13 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
     pub(super) async fn check_snapshot_name(&self, vm: &Vm, snapshot: &str) -> Result<()> {
         let taken = self.snapshot_times(&vm.spec, snapshot).await?;
         let (kind, name) = match taken.keys().next() {
+            _ if self
+                .cluster
+                .known()
+                .look(|state| state.snapshot_of(vm, snapshot).is_some()) =>
+            {
+                ("VM", &vm.spec.name)
+            }
             None => return Ok(()),
             Some(_) if taken.len() == vm.spec.disks.len() => ("VM", &vm.spec.name),
             Some(disk) => ("volume", disk),
@@ -155,9 +217,21 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             .ok_or_else(changed)
     }
 
+    /// Waits for a hypervisor that is only slow.
     pub(super) async fn instance(&self, name: &Name) -> Result<Option<VmInstance>> {
-        let all = self.hypervisor.list().await.map_err(ApiError::internal)?;
-        Ok(all.into_iter().find(|it| it.name == *name))
+        let started = tokio::time::Instant::now();
+        loop {
+            let all = self.hypervisor.list().await.map_err(ApiError::internal)?;
+            match all.into_iter().find(|it| it.name == *name) {
+                Some(it)
+                    if it.status == Status::Silent
+                        && started.elapsed() < crate::hypervisor::STALL_MAX =>
+                {
+                    tokio::time::sleep(Duration::from_millis(200)).await;
+                }
+                found => return Ok(found),
+            }
+        }
     }
 
     /// Deletes a snapshot, after any backup that needs it has left the catalog.
@@ -178,41 +252,49 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         Ok(self.disks.remove_snapshot(disk, snapshot).await?)
     }
 
-    /// The snapshots that all of the VM's disks have.
+    /// The recorded snapshots, and any others that all of the VM's disks have. Oldest first.
     pub(crate) async fn list_snapshots(
         &self,
         name: &Name,
         options: &Options,
     ) -> Result<Vec<Snapshot>> {
-        let (vm, other) = self.locate_disks(name, options).await?;
+        let (vm, other) = self.locate_snapshots(name, options).await?;
         if let Some(other) = other {
             let path = format!("/v1/vms/{name}/snapshots?passed_on=true");
             return Ok(other.ask(Method::GET, &path, None).await?);
         }
-        let mut common: Option<Vec<Snapshot>> = None;
-        for disk in &vm.spec.disks {
-            let listed = self.disks.list_snapshots(&disk.name).await?;
-            match &mut common {
-                None => common = Some(listed),
-                Some(common) => {
-                    common.retain(|it| listed.iter().any(|other| other.name == it.name));
-                }
-            }
-        }
-        Ok(common.unwrap_or_default())
+        let mut recorded = self.cluster.known().look(|state| {
+            BTreeMap::from_iter(
+                state
+                    .snapshots_of(&vm)
+                    .map(|(name, it)| (name.clone(), it.at_ms())),
+            )
+        });
+        let mut lists = futures_util::future::try_join_all(
+            vm.existing_disks().map(|it| self.disks.list_snapshots(it)),
+        )
+        .await?
+        .into_iter();
+        let mut all = lists.next().unwrap_or_default();
+        all.retain(|it| {
+            recorded.remove(&it.name).is_some()
+                || lists
+                    .as_slice()
+                    .iter()
+                    .all(|list| list.iter().any(|other| other.name == it.name))
+        });
+        // These are from before the VM had its first disk.
+        let mut earlier = Vec::from_iter(recorded.into_iter().map(|(name, at_ms)| Snapshot {
+            name,
+            taken_at: crate::clock::rfc3339(at_ms),
+        }));
+        earlier.sort_by(|a, b| a.taken_at.cmp(&b.taken_at));
+        earlier.extend(all);
+        Ok(earlier)
     }
 
-    pub(crate) async fn delete_snapshot(
-        &self,
-        name: &Name,
-        snapshot: &str,
-        options: &Options,
-    ) -> Result<()> {
-        let (vm, other) = self.locate_disks(name, options).await?;
-        if let Some(other) = other {
-            let path = format!("/v1/vms/{name}/snapshots/{snapshot}?passed_on=true");
-            return Ok(other.ask(Method::DELETE, &path, None).await?);
-        }
+    /// For a snapshot without a record.
+    pub(super) async fn delete_unrecorded_snapshot(&self, vm: &Vm, snapshot: &str) -> Result<()> {
         // Every snapshot of the VM includes its first disk, which is therefore deleted last. Without that one, an
         // attached volume's snapshot of this name is the volume's own.
         let mut disks = vm.spec.disks.clone();
@@ -371,6 +453,27 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         name: &Name,
         options: &Options,
     ) -> Result<(Vm, Option<Client>)> {
+        let (vm, other) = self.locate_snapshots(name, options).await?;
+        if let Some(disk) = vm
+            .spec
+            .disks
+            .iter()
+            .find(|disk| vm.existing_disks().all(|it| *it != disk.name))
+        {
+            return Err(ApiError::conflict(format!(
+                "VM `{name}` has not run with disk `{}` yet; start it first",
+                disk.name
+            )));
+        }
+        Ok((vm, other))
+    }
+
+    /// Like [`Self::locate_disks`], for work on existing snapshots, which lack any disk that the VM has not run with.
+    pub(super) async fn locate_snapshots(
+        &self,
+        name: &Name,
+        options: &Options,
+    ) -> Result<(Vm, Option<Client>)> {
         let vm = self.find_vm(name).await?;
         if vm.spec.disks.is_empty() {
             return Err(ApiError::conflict(format!(
@@ -380,12 +483,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         if vm.wanted == Wanted::Deleted {
             return Err(Refused::Deleted(name.clone()).into());
         }
-        let mut disks = vm.spec.disks.iter().map(|it| &it.name);
-        if let Some(disk) = disks.find(|it| !vm.made.contains(it) && !vm.created.contains(it)) {
-            return Err(ApiError::conflict(format!(
-                "VM `{name}` has not run with disk `{disk}` yet; start it first"
-            )));
-        }
+
         // No node owns the disks of a sleeping VM.
         let node = vm.disks_are_on().filter(|_| vm.phase != Phase::Asleep);
         let is_lost = |id| {

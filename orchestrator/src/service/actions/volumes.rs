@@ -19,7 +19,7 @@ use crate::state::{
     Access, ArchiveChange, Change, Command, Done, Kind, Refused, ResourceError, State, UsageChange,
     Vm, VolumeChange, VolumeOutcome,
 };
-use crate::storage::{Storage, has_backups};
+use crate::storage::Storage;
 
 impl Node {
     /// Adopts an export of this name, which may be left from an interrupted attempt.
@@ -166,6 +166,9 @@ impl Node {
             }
         };
         let next = Box::new(with_volume(&vm, &volume, disk, &update)?);
+        if next.spec.disks.len() != vm.spec.disks.len() {
+            Box::pin(self.record_older_snapshots(&vm)).await;
+        }
         match (
             vm.definition() != *next && (vm.placement.is_some() || vm.memory.is_some()),
             update.restart,
@@ -239,8 +242,7 @@ impl Node {
             let (can_retire, has_trash) = self
                 .read(|state| (state.schema >= 10, state.has_trash()))
                 .await?;
-            if has_trash && !purge || can_retire && Box::pin(has_backups(&self.disks, name)).await?
-            {
+            if has_trash && !purge || can_retire && self.is_in_recovery_point(name).await? {
                 let retire = ArchiveChange::RetireVolume {
                     name: name.clone(),
                     generation,
@@ -285,10 +287,12 @@ impl Node {
             match action {
                 SnapshotAction::List => Ok(()),
                 SnapshotAction::Create(snapshot) => {
+                    self.make_room_for_backup(name, snapshot).await?;
                     Ok(self.disks.take_snapshot(name, snapshot).await?)
                 }
                 SnapshotAction::Delete(snapshot) => self.remove_snapshot(name, snapshot).await,
                 SnapshotAction::Restore(snapshot) => {
+                    self.make_room_for_rollback(name, snapshot).await?;
                     Ok(self.disks.restore_snapshot(name, snapshot).await?)
                 }
             }

@@ -56,35 +56,17 @@ impl Node {
                 .await??,
         );
         restored.vm = plan.vm.as_ref().map(|it| it.spec.name.to_local());
+        restored.notes.clone_from(&plan.surroundings.notes);
         restored.volumes = plan.disks.iter().map(|it| it.0.to_local()).collect();
         let memory = plan
             .vm
             .as_ref()
             .map(|it| &it.spec.name)
             .zip(plan.memory.as_ref());
-        let sources = plan.disks.iter().map(|(name, disk)| (name.clone(), disk));
-        let sources = sources.chain(memory.map(|(vm, it)| (vm.of_memory(), &it.0)));
-        // The trash and salvage hand their exports over, and a backup is forked.
-        let forks: Vec<(DiskSpec, Backing)> = self.cluster.known().look(|state| {
-            let forks = sources.filter_map(|(name, disk)| {
-                let from = Some(format!(
-                    "{}@{}",
-                    state.disk_with(&disk.export),
-                    snapshot.as_ref()?
-                ));
-                let backing = disk.assignment.clone().unwrap_or_default().backing;
-                Some((
-                    DiskSpec {
-                        name,
-                        size_gb: disk.size_gb,
-                        from,
-                        limits: None,
-                    },
-                    backing,
-                ))
-            });
-            forks.collect()
-        });
+        let forks = self
+            .cluster
+            .known()
+            .look(|state| state.forks_for(&plan, snapshot.as_deref()));
         // A repeat of an interrupted restore adopts the forks that it left.
         let (token, mut forked) = (format!("restore-{id}"), 0);
         let outcome: Result<Done> = Box::pin(async {
@@ -125,7 +107,7 @@ impl Node {
         Ok(memory)
     }
 
-    async fn discard_forks(&self, forks: &[(DiskSpec, Backing)]) {
+    pub(crate) async fn discard_forks(&self, forks: &[(DiskSpec, Backing)]) {
         // A concurrent restore of the same point shares the forks, and may have succeeded.
         let is_used = self.read(|state| forks.iter().any(|it| state.volume(&it.0.name).is_ok()));
         if is_used.await.unwrap_or(true) {

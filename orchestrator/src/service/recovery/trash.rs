@@ -18,7 +18,36 @@ const PURGES_MAX: usize = 64;
 impl Node {
     /// Never returns.
     pub(crate) async fn run_trash(&self) {
-        tokio::join!(Box::pin(self.age_trash()), Box::pin(self.purge_expired()));
+        tokio::join!(
+            Box::pin(self.age_trash()),
+            Box::pin(self.purge_expired()),
+            Box::pin(self.purge_images())
+        );
+    }
+
+    async fn purge_images(&self) {
+        loop {
+            sleep(RETRY_INTERVAL / 2).await;
+            if !self.cluster.is_steward() || self.is_fenced() {
+                continue;
+            }
+            for id in self.cluster.known().look(State::unneeded_images) {
+                if let Err(error) = Box::pin(self.purge_image(&id)).await {
+                    tracing::warn!(%id, error = error.message, "cannot purge a deleted image; retrying");
+                }
+            }
+        }
+    }
+
+    /// Whether a backup, or a snapshot of a VM, includes the disk.
+    pub(crate) async fn is_in_recovery_point(
+        &self,
+        disk: &blixard_api::model::Name,
+    ) -> Result<bool> {
+        Ok(self
+            .read(|state| state.archive.is_in_snapshot(&state.export(disk)))
+            .await?
+            || Box::pin(has_backups(&self.disks, disk)).await?)
     }
 
     fn is_fenced(&self) -> bool {
@@ -102,7 +131,7 @@ impl Node {
         };
         let mut is_kept = false;
         for disk in (0..disks).map(|index| archived_disk(id, index)) {
-            if !with_backups && Box::pin(has_backups(&self.disks, &disk)).await? {
+            if !with_backups && self.is_in_recovery_point(&disk).await? {
                 is_kept = true;
             } else {
                 Box::pin(self.disks.delete(&disk, generation)).await?;

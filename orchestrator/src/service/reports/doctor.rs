@@ -78,6 +78,9 @@ impl Node {
             let waiting = Vec::from_iter(waiting.take(NAMED_MAX)).join(". ");
             report.check("failover", waiting.is_empty(), Severity::Warning, waiting);
             report.check("gitops", state.operations.git.values().all(|it| it.sync.error.is_none()), Severity::Warning, "a sync failed; see `blixard gitops list`");
+            let disks = state.vms.values().flat_map(|vm| crate::service::views::warnings(state, vm).map(|it| format!("VM `{}`: {it}", vm.spec.name)));
+            let disks = Vec::from_iter(disks.take(NAMED_MAX)).join(". ");
+            report.check("disks", disks.is_empty(), Severity::Warning, disks);
             check_hardware(state, &mut report);
         });
         [report.all, nodes].concat()
@@ -285,11 +288,11 @@ fn check_hardware(state: &State, report: &mut Report) {
         .values()
         .filter_map(|vm| match state.fits_no_node(vm) {
             true => Some(format!(
-                "VM `{}` will boot again: no node can load its memory",
+                "VM `{}` cannot resume: no node can load its memory",
                 vm.spec.name
             )),
             false => Some(format!(
-                "VM `{}` may boot again after a hypervisor upgrade: {}",
+                "VM `{}` may not resume after a hypervisor upgrade: {}",
                 vm.spec.name,
                 state.upgrade_risk(vm)?
             )),

@@ -1,6 +1,6 @@
 //! Named networks, and the choice of their subnets.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use blixard_api::kinds;
 use blixard_api::model::Name;
@@ -13,9 +13,7 @@ use super::{Deletion, Host, Localizer, Rules};
 use crate::network::host;
 use crate::service::{ApiError, Node, Result};
 use crate::state::{Command, Done, NetworkChange, State};
-
-const DEFAULT_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 208, 0, 0), 12);
-const DEFAULT_PREFIX: u8 = 20;
+use crate::state::{DEFAULT_POOL, DEFAULT_PREFIX};
 
 /// What a new network has to fit in with on this host.
 #[derive(Debug, Default)]

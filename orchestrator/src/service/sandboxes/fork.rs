@@ -89,8 +89,7 @@ impl Node {
                 .unwrap_or_default(),
             ..Template::default()
         };
-        // A build from this template boots its disk, which therefore needs the guest's cached writes.
-        self.sync_guest(source).await;
+
         let snapshot = &Box::pin(self.take_temporary_snapshot(source, has_memory)).await?;
         let offshoot = Offshoot::new(
             source,
@@ -198,16 +197,6 @@ impl Node {
         .await
         {
             tracing::warn!(vm = %vm.spec.name, snapshot, %error, "cannot delete a temporary snapshot; it is deleted with the sandbox");
-        }
-    }
-
-    async fn sync_guest(&self, vm: &Vm) {
-        if vm.runs_at().is_some() {
-            let sync =
-                Box::pin(self.run_in(&vm.spec.name, super::recipe::script("sync", []), &|_| ()));
-            tokio::time::timeout(std::time::Duration::from_secs(30), sync)
-                .await
-                .ok();
         }
     }
 }

@@ -179,7 +179,12 @@ impl<H, S: Storage> Node<H, S> {
         let link = self
             .guests
             .link(&vm.spec.name, vm.runs_at()?.1, RECONNECT_WAIT_MAX)
-            .await?;
+            .await;
+        let Some(link) = link else {
+            self.warn_unfrozen(vm, std::io::Error::other(crate::guest::NO_AGENT))
+                .await;
+            return None;
+        };
         // This shortens the freeze. Without the store, a freeze would block the guest until it times out.
         for disk in &vm.spec.disks {
             if let Err(error) = self.disks.drain(&disk.name).await {

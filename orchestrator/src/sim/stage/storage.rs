@@ -31,6 +31,8 @@ pub(super) struct Volume {
     pub(super) is_rbd: bool,
     /// The contents, if this is a memory volume.
     memory: Pages,
+    /// The volumes that are published with it.
+    group: Vec<Name>,
     /// Oldest first.
     pub(super) snapshots: Vec<(String, Pages)>,
 }
@@ -182,7 +184,29 @@ impl Storage for Here {
             }
             _ => {}
         }
+        for (_, member) in things
+            .volumes
+            .iter_mut()
+            .filter(|it| it.1.group.contains(disk) && it.1.owner == Some(self.node))
+        {
+            member.published = member.newest;
+        }
         Ok(0)
+    }
+
+    async fn group(&self, disks: &[Name]) -> Result<Option<bool>, DiskError> {
+        let is_done = |things: &Things| {
+            disks.len() < 2
+                || things.planted == Planted::NoGroups
+                || things.volumes[&disks[0]].group == disks
+        };
+        if is_done(&self.stage.lock()) {
+            return Ok(Some(false));
+        }
+        for disk in disks {
+            self.change_own(disk, |it| it.group = disks.to_vec())?;
+        }
+        Ok(Some(true))
     }
 
     async fn release(&self, disk: &Name) -> Result<(), DiskError> {

@@ -11,12 +11,14 @@ impl Archive {
         !self.backups.is_empty()
     }
 
+    /// Whether a backup or a VM snapshot has this name.
     pub(crate) fn has_backup(&self, snapshot: &str) -> bool {
-        self.backups.contains_key(snapshot)
+        self.backups.contains_key(snapshot) || self.all_snapshots().any(|it| it.0 == snapshot)
     }
 
     /// Removes the export from the backups with this snapshot, or from all. Their other disks stay restorable.
     pub(super) fn forget_backups(&mut self, snapshot: Option<&str>, export: &Name) {
+        self.forget_snapshots_with(snapshot, export);
         self.backups.retain(|name, taken| {
             if snapshot.is_none_or(|it| it == name) {
                 taken.retain(|_, saved| {

@@ -20,8 +20,7 @@ impl State {
     /// The runners of all VMs, deployment revisions and recovery points, and the recently published ones.
     pub(crate) fn nix_roots(&self) -> BTreeSet<String> {
         let archive = &self.archive;
-        let backups = archive.backups.values().flat_map(|it| it.values());
-        let saved = backups.chain(archive.held.values().map(|it| &it.saved));
+        let saved = archive.all_saved();
         let saved = saved.filter_map(|it: &Saved| Some(&*it.vm.as_ref()?.definition.settings));
         let vms = self.vms.values().flat_map(|it| {
             std::iter::once(&it.guest.settings).chain(it.guest.next_settings.as_deref())

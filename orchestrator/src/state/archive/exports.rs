@@ -72,6 +72,14 @@ impl State {
         )
     }
 
+    /// The name that a saved disk has now.
+    pub(crate) fn disk_of(&self, saved: &super::SavedDisk) -> Name {
+        match self.export(&saved.name) == *saved.export {
+            true => Name::clone(&saved.name),
+            false => self.disk_with(&saved.export),
+        }
+    }
+
     /// The inverse of [`Self::export`]. It scans, so it is for rare operations.
     pub(crate) fn disk_with(&self, export: &Name) -> Name {
         let archived = self.archive.held.iter().find_map(|(id, it)| {

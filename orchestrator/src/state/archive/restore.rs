@@ -6,7 +6,9 @@ use blixard_api::access::default_namespace;
 use blixard_api::definition::VmDefinition;
 use blixard_api::model::{DiskSpec, Name};
 use blixard_api::recovery::RestorePoint;
+use blixard_api::storage::Backing;
 
+use super::surroundings::Surroundings;
 use super::{Saved, SavedDisk, SavedVm};
 use crate::state::quotas::Demand;
 use crate::state::{Footprint, Kind, Memory, Refused, ResourceError, State};
@@ -20,6 +22,9 @@ pub(crate) struct Restoration {
     images: BTreeMap<Name, Name>,
     /// The saved disks, by their new names.
     pub(crate) disks: Vec<(Name, SavedDisk)>,
+    /// The disks that are forks of an attached volume which is no longer free.
+    pub(crate) copies: Vec<Name>,
+    pub(crate) surroundings: Surroundings,
     /// The memory image, and the cuts of the saved disks that it fits.
     pub(crate) memory: Option<(SavedDisk, Memory)>,
 }
@@ -51,6 +56,8 @@ impl State {
             images: BTreeMap::new(),
             disks: saved.disks.iter().filter_map(is_disk).collect(),
             memory: None,
+            copies: Vec::new(),
+            surroundings: Surroundings::default(),
         };
         plan.footprint.defines = plan
             .disks
@@ -75,6 +82,40 @@ impl State {
         Ok(plan)
     }
 
+    /// The trash and salvage hand their exports over, and a backup is forked. A memory image comes last.
+    pub(crate) fn forks_for(
+        &self,
+        plan: &Restoration,
+        snapshot: Option<&str>,
+    ) -> Vec<(DiskSpec, Backing)> {
+        let memory = plan
+            .vm
+            .as_ref()
+            .zip(plan.memory.as_ref())
+            .map(|(vm, it)| (vm.spec.name.of_memory(), it.0.clone()));
+        let fork = |(name, disk): (Name, SavedDisk)| {
+            let from = match plan.copies.contains(&name) {
+                true => self.disk_of(&disk).to_string(),
+                false => format!("{}@{}", self.disk_of(&disk), snapshot?),
+            };
+            Some((
+                DiskSpec {
+                    name,
+                    size_gb: disk.size_gb,
+                    from: Some(from),
+                    limits: None,
+                },
+                disk.assignment.unwrap_or_default().backing,
+            ))
+        };
+        plan.disks
+            .iter()
+            .cloned()
+            .chain(memory)
+            .filter_map(fork)
+            .collect()
+    }
+
     fn demands<'a>(&self, id: u64, plan: &'a Restoration) -> Vec<Demand<'a>> {
         let mut demands = Vec::from_iter(plan.vm.as_ref().map(|it| Demand::Vm(&it.spec)));
         if let Some((vm, (_, memory))) = plan.vm.as_ref().zip(plan.memory.as_ref()) {
@@ -86,7 +127,7 @@ impl State {
         for (name, disk) in &plan.disks {
             demands.push(Demand::Disk(name, disk.size_gb));
             // The fork of a backup has no snapshots.
-            if self.archive.held.contains_key(&id) {
+            if self.archive.held.contains_key(&id) && !plan.copies.contains(name) {
                 demands.push(Demand::Snapshots(name, self.snapshots_mb(&disk.export)));
             }
         }
@@ -111,12 +152,25 @@ impl State {
             ) = Default::default();
         }
         vm.spec.name = name.clone();
+        let mut gone = Vec::new();
         for (index, disk) in vm.spec.disks.iter_mut().enumerate() {
             let kernel = saved.kernel_image.as_ref().filter(|_| index == 0);
             let image = self.restored_image(saved.images.get(&disk.name), kernel)?;
             match names.get(&disk.name) {
                 Some(name) => disk.name = name.clone(),
+                None if self.schema >= 12
+                    && let Some(copy) = self.copy_of_kept(plan, saved, &disk.name) =>
+                {
+                    let new = self.free_disk_name(name, &disk.name, |it| {
+                        plan.disks.iter().any(|disk| disk.0 == *it)
+                    })?;
+                    plan.surroundings.notes.push(format!("volume `{}` is in use or deleted, so the VM has a copy of its latest content, `{}`", disk.name.local(), new.local()));
+                    (disk.name, disk.from) = (new.clone(), None);
+                    plan.copies.push(new.clone());
+                    plan.disks.push((new, copy));
+                }
                 None if self.volumes.contains_key(&disk.name) => {}
+                None if self.schema >= 12 && index > 0 => gone.push(disk.name.clone()),
                 None => {
                     return Err(format!(
                         "its disk `{}` is not a part of it and does not exist; restore that first, or add --disks-only",
@@ -131,6 +185,17 @@ impl State {
             }
         }
         vm.follow_renamed_disks(&saved.definition.spec);
+        for disk in gone {
+            vm.spec.disks.retain(|it| it.name != disk);
+            vm.settings.mounts.retain(|_, it| *it != disk);
+            plan.surroundings.notes.push(format!(
+                "disk `{}` no longer exists, and is left out",
+                disk.local()
+            ));
+        }
+        if self.schema >= 12 {
+            plan.surroundings.adapt(self, &mut vm, saved);
+        }
         plan.footprint = Footprint::of_vm(self, &vm, Some(&vm));
         let sources = Vec::from_iter(vm.spec.disks.iter().filter_map(DiskSpec::parent));
         plan.footprint
@@ -140,8 +205,31 @@ impl State {
         Ok(())
     }
 
+    /// The volume that the VM had attached, if it still exists but cannot be attached again.
+    fn copy_of_kept(&self, plan: &Restoration, saved: &SavedVm, disk: &Name) -> Option<SavedDisk> {
+        let kept = saved.kept.iter().find(|it| *it.name == *disk)?;
+        let now = self.disk_of(kept);
+        match self.volume(&now) {
+            Ok(volume) => ((now != *disk || volume.vm.is_some())
+                && self.export(&now) == *kept.export
+                && self.is_visible(&plan.namespace, Kind::Volume, &now))
+            .then(|| self.save_disk(&now, volume.size_gb)),
+            Err(_) => {
+                let held = self.archive.held.values().filter(|it| {
+                    matches!(
+                        it.retention,
+                        super::Retention::Trash { .. } | super::Retention::Backups
+                    ) && it.saved.namespace.as_ref() == Some(&plan.namespace)
+                });
+                held.flat_map(|it| &it.saved.disks)
+                    .find(|it| it.export == kept.export)
+                    .cloned()
+            }
+        }
+    }
+
     /// The saved image version. If that is deleted, a VM that needs its kernel gets the newest version.
-    fn restored_image(
+    pub(super) fn restored_image(
         &self,
         id: Option<&Name>,
         kernel: Option<&Name>,
@@ -178,12 +266,22 @@ impl State {
             None => self.restore_volumes(&plan)?,
         }
         // A backup stays, and the new disks are its forks.
-        let item = self.archive.held.remove(&id);
+        let mut item = self.archive.held.remove(&id);
+        if let Some(item) = item.as_mut().filter(|_| plan.vm.is_none()) {
+            self.archive
+                .release_disks_of(std::mem::take(&mut item.snapshots).into_values());
+        }
         let is_moved = item.is_some();
         if let Some((item, vm)) = item.filter(|it| it.origin.is_none()).zip(plan.vm.as_ref()) {
             self.archive.undelete_salvage(&item.saved, &vm.spec.name);
+            if !item.snapshots.is_empty() {
+                self.archive
+                    .snapshots
+                    .insert(vm.spec.name.clone(), item.snapshots);
+            }
         }
         for (name, disk) in &plan.disks {
+            let is_moved = is_moved && !plan.copies.contains(name);
             if is_moved {
                 self.link_export(name, &disk.export);
             }
@@ -209,6 +307,7 @@ impl State {
         let saved = saved.ok_or(ResourceError::NoRecoveryPoint(id))?;
         let name = &definition.spec.name;
         let is_renamed = saved.definition.spec.name != *name;
+        plan.surroundings.prepare(self, name, at_ms)?;
         self.create(definition, at_ms)?;
         for (disk, it) in &plan.disks {
             // Only the saved class counts, whatever the disk's source has by now.

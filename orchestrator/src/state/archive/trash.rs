@@ -119,6 +119,15 @@ impl State {
     pub(super) fn restore_obstacle(&self, id: u64, held: &Held) -> Option<String> {
         match (held.retention, &held.origin) {
             (Retention::Expired { .. }, _) => Some("it is being purged".to_owned()),
+            (Retention::Backups, _)
+                if held
+                    .saved
+                    .disks
+                    .iter()
+                    .any(|it| self.archive.is_in_snapshot(&it.export)) =>
+            {
+                Some("it is kept only for the snapshots of a VM that had it attached".to_owned())
+            }
             (Retention::Backups, _) => {
                 Some("only its backups are left; see `blixard backup show`".to_owned())
             }
@@ -154,6 +163,11 @@ impl State {
         };
         if !disks.is_empty() {
             self.retire(self.save_vm(vm, &disks, at_ms), retention);
+            if retention != EXPIRED
+                && let Some(held) = self.archive.held.get_mut(&self.revision)
+            {
+                held.snapshots = self.archive.snapshots.remove(name).unwrap_or_default();
+            }
         }
         // A new VM of this name must not point to this one's salvage.
         for held in self.archive.held.values_mut() {
@@ -226,6 +240,7 @@ impl State {
             retention,
             runs: BTreeMap::new(),
             origin: None,
+            snapshots: BTreeMap::new(),
         };
         self.archive.held.entry(self.revision).or_insert(held)
     }
@@ -240,6 +255,8 @@ impl State {
         if held.retention != (Retention::Expired { with_backups: true }) {
             held.retention = Retention::Expired { with_backups };
         }
+        let snapshots = std::mem::take(&mut held.snapshots);
+        self.archive.release_disks_of(snapshots.into_values());
         if with_backups {
             for memory in self.archive.memory_items(id) {
                 self.claim_item(memory, at_ms)?.retention = Retention::Expired { with_backups };

@@ -177,6 +177,7 @@ impl Node {
             {
                 self.remove_snapshot(disk, snapshot).await?;
             }
+            self.make_room_for_backup(disk, snapshot).await?;
         }
         Box::pin(self.snapshot_together(vm, disks, snapshot)).await?;
         let saved = Box::new(
@@ -283,7 +284,12 @@ impl Node {
     }
 
     /// The generation is older than any that a restored VM gets, so this cannot take a disk from one.
-    async fn prune_item(&self, id: u64, disk: &Name, snapshots: Vec<String>) -> Result<()> {
+    pub(crate) async fn prune_item(
+        &self,
+        id: u64,
+        disk: &Name,
+        snapshots: Vec<String>,
+    ) -> Result<()> {
         if snapshots.is_empty() {
             return Ok(());
         }
