@@ -84,6 +84,16 @@ pub struct PointRestored {
     pub notes: Vec<String>,
 }
 
+/// The result of a rollback to a snapshot.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct VmRestored {
+    pub revision: u64,
+    /// How the VM differs from the snapshot, and what became of its other disks.
+    pub notes: Vec<String>,
+}
+
 /// The query parameters of a delete.
 #[derive(Clone, Copy, Debug, Default, Deserialize, ToSchema)]
 #[serde(default)]

@@ -73,20 +73,36 @@ impl Kind {
         if context.node.namespace.is_some() || !self.0.is_namespaced {
             return Ok(context.clone());
         }
-        let home: Option<Name> = self
-            .find(context, name)
-            .await?
-            .and_then(|it| it["namespace"].as_str()?.parse().ok());
-        if home
-            .as_ref()
-            .is_some_and(|it| it.as_str() != blixard_api::namespace::DEFAULT)
+        Ok(context.within(
+            self.find(context, name)
+                .await?
+                .and_then(|it| it["namespace"].as_str()?.parse().ok()),
+        ))
+    }
+
+    /// Like [`Self::locate`]. The server refuses a name that may mean a resource that was deleted from another namespace.
+    pub(crate) async fn locate_for_change(
+        &self,
+        context: &Context,
+        name: &Name,
+    ) -> Result<Context, Failure> {
+        let located = self.locate(context, name).await?;
+        if context.node.namespace.is_none()
+            && located
+                .node
+                .namespace
+                .as_ref()
+                .is_some_and(|it| it.as_str() != blixard_api::namespace::DEFAULT)
         {
-            // The server refuses this if the name may mean a resource that was deleted from another namespace.
             context
-                .ask::<Value>(Method::GET, &format!("{}/{name}", self.path()), None)
+                .ask::<Value>(
+                    Method::GET,
+                    &format!("{}/{name}?for_change=true", self.path()),
+                    None,
+                )
                 .await?;
         }
-        Ok(context.within(home))
+        Ok(located)
     }
 
     /// Keeps the items with this name.
@@ -107,7 +123,7 @@ impl Kind {
     }
 
     pub(crate) async fn delete(&self, context: &Context, name: &Name) -> Ended {
-        let context = &self.locate(context, name).await?;
+        let context = &self.locate_for_change(context, name).await?;
         self.announce_deletion(context, name);
         context
             .change::<Done>(

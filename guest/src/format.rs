@@ -14,6 +14,8 @@ const MKFS_OPTIONS: &str =
     "-q -F -b 4096 -I 256 -i 16384 -m 0 -E lazy_itable_init=1,lazy_journal_init=1,nodiscard -d";
 const BLOCK_BYTES: u64 = 4096;
 const SCAN_BYTES: u64 = 1 << 20;
+const HEAD_BYTES: u64 = 32 << 20;
+const EXT4_GROUP_BYTES: u64 = 128 << 20;
 const MARKER: &[u8] = b"Blixard is formatting this volume\n";
 /// `mkfs.ext4` writes the superblock last.
 const EXT4_MAGIC: (u64, &[u8]) = (1080, &[0x53, 0xef]);
@@ -94,13 +96,19 @@ fn marker_at(mut disk: &File) -> io::Result<u64> {
     Ok((disk.seek(SeekFrom::End(0))? / BLOCK_BYTES).saturating_sub(1) * BLOCK_BYTES)
 }
 
-/// Whether the disk has only zeros. For a new volume, both ends are enough.
+/// Whether the disk has only zeros. `is_new` is outdated after a reboot from inside the guest, so a new volume is still read
+/// wherever a damaged filesystem would have left traces: at both ends, and at the first backups of an ext4 superblock.
 fn is_blank(mut disk: &File, is_new: bool) -> io::Result<bool> {
     let (bytes, zeros) = (disk.seek(SeekFrom::End(0))?, vec![0; 1 << 20]);
     let mut buffer = zeros.clone();
+    let is_likely = |at: u64| {
+        at < HEAD_BYTES
+            || at + 2 * SCAN_BYTES > bytes
+            || [1, 3, 9, 27].map(|it| it * EXT4_GROUP_BYTES).contains(&at)
+    };
     for at in (0..bytes)
         .step_by(zeros.len())
-        .filter(|at| !is_new || *at == 0 || at + 2 * SCAN_BYTES > bytes)
+        .filter(|at| !is_new || is_likely(*at))
     {
         let len = usize::try_from((bytes - at).min(SCAN_BYTES)).map_err(io::Error::other)?;
         disk.read_exact_at(&mut buffer[..len], at)?;
@@ -117,8 +125,14 @@ mod tests {
 
     #[test]
     fn one_byte_anywhere_keeps_a_disk_from_being_formatted() {
-        let bytes = 5 * SCAN_BYTES + 512;
-        for (at, is_new) in [(0, true), (bytes - 1, true), (2 * SCAN_BYTES, false)] {
+        let bytes = EXT4_GROUP_BYTES + 5 * SCAN_BYTES + 512;
+        for (at, is_new) in [
+            (0, true),
+            (bytes - 1, true),
+            (2 * SCAN_BYTES, true),
+            (EXT4_GROUP_BYTES, true),
+            (2 * HEAD_BYTES, false),
+        ] {
             let disk = tempfile::tempfile().unwrap();
             disk.set_len(bytes).unwrap();
             assert!(is_blank(&disk, is_new).unwrap());

@@ -46,6 +46,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// A VM whose hypervisor has not responded for this long is reported as failed.
 const SILENT_MAX: Duration = Duration::from_secs(30);
 
+/// How often a VM that no node could resume tries them all again.
+const RETRY_NODES_INTERVAL: Duration = Duration::from_secs(120);
+
 /// Runs the VMs that are placed on this node.
 #[derive(Debug)]
 pub struct Agent<H, D> {
@@ -78,6 +81,8 @@ struct Memory {
     unheard_since: Option<Instant>,
     status: Option<Status>,
     failed_at: Option<Instant>,
+    /// Since when every step has failed.
+    failing_since: Option<Instant>,
     /// Non-retryable failures since the last successful step, such as a refusal to release a disk.
     refusals: u32,
 }
@@ -652,7 +657,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             _ => {}
         }
         let Err(error) = outcome else {
-            memory.refusals = 0;
+            (memory.refusals, memory.failing_since) = (0, None);
             return;
         };
         memory.failed_at = Some(now);
@@ -669,6 +674,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             false => Found::Failed { why },
         };
         self.tell_failure(name, found).await;
+        if is_unfit {
+            memory.failing_since = None;
+        } else if now - *memory.failing_since.get_or_insert(now) >= RETRY_NODES_INTERVAL {
+            memory.failing_since = None;
+            Box::pin(self.retry_other_nodes(name)).await;
+        }
     }
 
     /// Reports a failure, unless the same failure is already recorded.

@@ -159,6 +159,14 @@ impl Guests {
         }
     }
 
+    /// Returns true once for each placement, so that the backups of guests without an agent do not displace all other events.
+    pub(crate) fn report_missing(&self, name: &Name, generation: Generation) -> bool {
+        self.0
+            .borrow()
+            .get(&(name.clone(), generation))
+            .is_none_or(Link::report_missing)
+    }
+
     /// The VM is not idle until the result is dropped.
     pub(crate) fn keep_awake(
         &self,

@@ -329,6 +329,9 @@ pub(crate) fn why_not(state: &State, vm: &Vm, node: NodeId) -> Option<WhyNot> {
         // The VM only needs cleanup, which reserves no resources.
         return None;
     }
+    if let Some(why) = vm.unfinished_rollback() {
+        return Some(WhyNot::Unfit(why));
+    }
     if is_there.is_draining {
         return Some(WhyNot::Drains);
     }

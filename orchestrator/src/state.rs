@@ -86,7 +86,7 @@ pub use images::ImageChange;
 use index::Index;
 pub use keys::{KeyChange, RotationPhase};
 pub use kind::Kind;
-pub(crate) use live::LiveChange;
+pub(crate) use live::{Grouping, LiveChange};
 pub use namespaces::TenancyChange;
 pub(crate) use networks::{DEFAULT_POOL, DEFAULT_PREFIX};
 pub use networks::{Network, NetworkChange};

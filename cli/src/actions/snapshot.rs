@@ -50,13 +50,17 @@ pub(crate) enum Command {
 pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     match command {
         Command::Restore { vm, snapshot, wait } => {
-            context
-                .change::<Value>(
+            let restored: blixard_api::recovery::VmRestored = context
+                .change(
                     Method::POST,
                     &format!("/v1/vms/{vm}/restore"),
                     json!({"name": snapshot}),
                 )
                 .await?;
+            restored
+                .notes
+                .iter()
+                .for_each(|it| output::notice(&format!("Note: {it}.")));
             wait::report(context, &vm, Goal::State(Wanted::Running), wait).await?;
         }
         Command::Create {

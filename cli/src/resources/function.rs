@@ -91,7 +91,7 @@ pub(crate) enum Command {
 impl Command {
     pub(crate) async fn run(self, context: &Context) -> Ended {
         let context = &match &self {
-            Self::Update { name, .. } => FUNCTION.locate(context, name).await?,
+            Self::Update { name, .. } => FUNCTION.locate_for_change(context, name).await?,
             _ => context.clone(),
         };
         let (method, path, body, name) = match self {

@@ -75,7 +75,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             (image, "exported")
         }
         Command::Delete(Delete { image }) => {
-            let context = &IMAGE.locate(context, &image.name).await?;
+            let context = &IMAGE.locate_for_change(context, &image.name).await?;
             IMAGE.announce_deletion(context, &image.name);
             (
                 context

@@ -378,7 +378,11 @@ pub(crate) async fn warn_of_reused_disks(context: &Context, name: &Name) {
 pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {
     let Named { name, wait } = &arguments.named;
     let raw: Value = context
-        .ask(Method::GET, &format!("/v1/vms/{name}"), None)
+        .ask(
+            Method::GET,
+            &format!("/v1/vms/{name}?for_change=true"),
+            None,
+        )
         .await?;
     let home = raw["namespace"].as_str().and_then(|it| it.parse().ok());
     if arguments.purge {
@@ -403,6 +407,9 @@ pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {
         |disk: &&Name| deletes_all || !arguments.keep_disks && vm.created_disks.contains(disk);
     let (purged, kept): (Vec<&Name>, Vec<&Name>) =
         vm.spec.disks.iter().map(|it| &it.name).partition(is_purged);
+    if vm.wanted == Wanted::Suspended {
+        output::notice("The trash keeps disks, but not the memory of a suspended VM.");
+    }
     if !arguments.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
         let disks = match purged.is_empty() {
             true => String::new(),

@@ -188,7 +188,7 @@ impl Command {
 
 impl Delete {
     pub(crate) async fn run(self, context: &Context) -> Ended {
-        let located = VOLUME.locate(context, &self.name).await?;
+        let located = VOLUME.locate_for_change(context, &self.name).await?;
         if self.purge {
             context
                 .check_purge(&self.name, located.node.namespace.as_ref())
@@ -213,7 +213,7 @@ impl Delete {
 
 /// Also waits for the reboot that the update may cause.
 async fn update(context: &Context, name: &Name, request: VolumePatch, wait: Wait) -> Ended {
-    let context = &VOLUME.locate(context, name).await?;
+    let context = &VOLUME.locate_for_change(context, name).await?;
     let attached_to = VOLUME
         .find(context, name)
         .await?

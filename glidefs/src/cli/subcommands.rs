@@ -265,7 +265,7 @@ pub(super) enum SnapshotCommand {
 pub(super) enum GroupCommand {
     /// Change which exports are grouped with an export, while they are in use
     ///
-    /// I/O waits for about a second. Former members that are not listed become independent.
+    /// I/O waits until the store has the change. Former members that are not listed become independent.
     Set {
         /// The export, followed by the other members. On its own, it leaves its group
         #[arg(required = true, num_args = 1..=16)]

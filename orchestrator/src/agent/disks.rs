@@ -1,5 +1,6 @@
 //! Creates, opens and deletes the disks of a VM.
 
+use super::grouping::{self, IfRefused};
 use blixard_api::model::{DiskSpec, Generation, Name};
 
 use super::memory_volume::MemoryVolume;
@@ -17,6 +18,38 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         vm: &Vm,
         generation: Generation,
     ) -> Result<Cuts, StepError> {
+        let opened = match Box::pin(self.open_each(vm, generation)).await {
+            Err(error)
+                if error.is_unfit()
+                    && vm.made != vm.spec.disks.iter().map(|it| it.name.clone()).collect() =>
+            {
+                grouping::back_off(generation, 1).await;
+                // The first attempt may have claimed some disks.
+                let created = self
+                    .cluster
+                    .current()
+                    .await?
+                    .look(|state| Some(state.vms.get(&vm.spec.name)?.created.clone()));
+                let vm = Box::new(Vm {
+                    created: created.ok_or(error)?,
+                    ..vm.clone()
+                });
+                Box::pin(self.open_each(&vm, generation)).await?
+            }
+            opened => opened?,
+        };
+        Box::pin(grouping::ensure(
+            &self.cluster,
+            &self.disks,
+            vm,
+            generation,
+            IfRefused::RunApart,
+        ))
+        .await?;
+        Ok(opened)
+    }
+
+    async fn open_each(&self, vm: &Vm, generation: Generation) -> Result<Cuts, StepError> {
         let mut opened = Cuts::new();
         for disk in &vm.spec.disks {
             // A volume of the catalog exists already. If it is lost, an empty disk must not replace it.
@@ -38,18 +71,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             self.disks.fit(disk).await?;
             opened.insert(disk.name.clone(), cut);
         }
-        // Another node would get the same refusal.
-        Box::pin(super::grouping::ensure(
-            &self.cluster,
-            &self.disks,
-            vm,
-            generation,
-        ))
-        .await
-        .map_err(|error| DiskError {
-            is_final: false,
-            ..error
-        })?;
+
         Ok(opened)
     }
 

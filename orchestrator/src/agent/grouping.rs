@@ -1,63 +1,103 @@
 //! Puts a VM's disks into one GlideFS group, so that a failover finds them all at one instant (rule 48).
 
-use blixard_api::model::Generation;
+use std::time::Duration;
 
+use blixard_api::model::{Generation, Name};
+
+use super::StepError;
 use crate::cluster::raft::Cluster;
-use crate::state::Vm;
+use crate::state::{Grouping, LiveChange, Vm};
 use crate::storage::{DiskError, Storage};
 
-/// A change closes the disks, and another node's late request can then undo it.
-const ATTEMPTS_MAX: u32 = 4;
+const ATTEMPTS_MAX: u64 = 4;
 
-/// Takes open disks, and returns once they are open as a group.
+/// What happens if GlideFS refuses the group, because the disks have too many snapshots or are in use on different shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum IfRefused {
+    Fail,
+    /// The VM runs with a warning.
+    RunApart,
+}
+
+/// Takes open disks, and returns once they are open and share no group with any other volume.
 pub(super) async fn ensure(
     cluster: &Cluster,
     disks: &impl Storage,
     vm: &Vm,
     generation: Generation,
-) -> Result<(), DiskError> {
+    if_refused: IfRefused,
+) -> Result<(), StepError> {
     let members = cluster.known().look(|state| state.grouped_disks(vm));
-    let Some(first) = members.first() else {
+    if members.is_empty() {
         return Ok(());
+    }
+    let grouping = match form(disks, &members, generation).await {
+        Ok(grouping) => grouping,
+        Err(error) if error.is_final && if_refused == IfRefused::RunApart => {
+            for disk in members.chunks(1) {
+                form(disks, disk, generation).await?;
+            }
+            for disk in &members {
+                disks.open(disk, generation).await?;
+            }
+            Grouping::Apart(error.to_string())
+        }
+        Err(error) => return Err(error.into()),
     };
-    for _ in 0..ATTEMPTS_MAX {
-        match disks.group(&members).await? {
-            Some(true) => {
-                for disk in &members {
-                    disks.open(disk, generation).await?;
-                }
+    if members.len() > 1 && vm.guest.grouping.as_ref() != Some(&grouping) {
+        cluster
+            .submit(
+                None,
+                LiveChange::Grouping {
+                    vm: vm.spec.name.clone(),
+                    generation,
+                    grouping,
+                },
+            )
+            .await?;
+    }
+    Ok(())
+}
+
+async fn form(
+    disks: &impl Storage,
+    members: &[Name],
+    generation: Generation,
+) -> Result<Grouping, DiskError> {
+    for attempt in 0..=ATTEMPTS_MAX {
+        let changed = async {
+            // A change closes the disks, and another node's late request can then undo it.
+            for disk in members.iter().filter(|_| attempt > 0) {
+                disks.open(disk, generation).await?;
             }
-            None if members.len() > 1 => {
-                warn(cluster, vm, "this node's GlideFS is too old; upgrade it").await;
-                return Ok(());
+            disks.group(members).await
+        };
+        match Box::pin(changed).await {
+            Ok(Some(true)) => {}
+            Ok(Some(false)) => return Ok(Grouping::Together),
+            Ok(None) => {
+                return Ok(Grouping::Apart(
+                    "this node's GlideFS is too old; upgrade it".to_owned(),
+                ));
             }
-            Some(false) | None => return Ok(()),
+            Err(error) if error.is_final && attempt + 1 < ATTEMPTS_MAX => {
+                back_off(generation, attempt).await;
+            }
+            Err(error) => return Err(error),
         }
     }
     Err(DiskError {
-        disk: first.clone(),
+        disk: members[0].clone(),
         why: "its group keeps changing".to_owned(),
         is_final: false,
     })
 }
 
-/// Like [`ensure`], for a VM that has an instance. One that booted under an older version can have disks that cannot be
-/// grouped while they are in use.
-pub(super) async fn ensure_live(
-    cluster: &Cluster,
-    disks: &impl Storage,
-    vm: &Vm,
-    generation: Generation,
-) -> Result<(), DiskError> {
-    match Box::pin(ensure(cluster, disks, vm, generation)).await {
-        Err(error) if error.is_final => {
-            warn(cluster, vm, &error.to_string()).await;
-            Ok(())
-        }
-        outcome => outcome,
-    }
-}
-
-async fn warn(cluster: &Cluster, vm: &Vm, why: &str) {
-    cluster.warn(&vm.spec.name, format!("until its next start, a failover can leave its disks from different instants: {why}")).await;
+/// A disk that has left a stopped VM stays in its group until either side starts. If both do, they take the group from each
+/// other, so each waits for a different time.
+pub(super) async fn back_off(generation: Generation, attempt: u64) {
+    tokio::time::sleep(Duration::from_millis(
+        (50 + generation.0 % 3 * 250) << attempt,
+    ))
+    .await;
 }

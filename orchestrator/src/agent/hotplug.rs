@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use super::grouping::{self, IfRefused};
 use blixard_api::definition::VmDefinition;
 use blixard_api::model::Name;
 use serde_json::Value;
@@ -19,7 +20,7 @@ use super::devices::{cloud_init_drive, disk_devices, guest_disks};
 use crate::cluster::raft::Cluster;
 use crate::guest::Guests;
 use crate::hypervisor::{Hypervisor, HypervisorError, VmInstance, qemu};
-use crate::state::{LiveChange, State, Vm};
+use crate::state::{Grouping, LiveChange, State, Vm};
 use crate::storage::Storage;
 
 /// For an agent that is reconnecting, or a guest that has just booted.
@@ -96,13 +97,20 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
         let outcome = Box::pin(async {
             self.plug(&*self.vm()?, Some(disk).filter(|_| !has_disk(&old)))
                 .await?;
-            match is_mounted {
-                true => {
-                    self.run_in_guest("mount", [disk].into_iter(), AGENT_WAIT_MAX)
+            if is_mounted
+                && let Err(error) = self
+                    .run_in_guest("mount", [disk].into_iter(), AGENT_WAIT_MAX)
+                    .await
+            {
+                if !has_disk(&old) {
+                    // A guest that was still booting has also found the volume on its cloud-init drive, and would wait for it.
+                    self.run_in_guest("unmount", [disk].into_iter(), Duration::ZERO)
                         .await
+                        .ok();
                 }
-                false => Ok(()),
+                return Err(error);
             }
+            Ok(())
         })
         .await;
         if outcome.is_err() && !has_disk(&old) {
@@ -199,8 +207,20 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
             self.disks.drain(&members[0]).await?;
             self.hypervisor.pause(&self.instance).await?;
         }
-        super::grouping::ensure_live(self.cluster, self.disks, vm, self.instance.generation)
-            .await?;
+        let if_refused = match vm.guest.grouping == Some(Grouping::Together)
+            && changing.is_some_and(|it| members.contains(it))
+        {
+            true => IfRefused::Fail,
+            false => IfRefused::RunApart,
+        };
+        Box::pin(grouping::ensure(
+            self.cluster,
+            self.disks,
+            vm,
+            self.instance.generation,
+            if_refused,
+        ))
+        .await?;
         if must_pause {
             self.cluster.current().await?;
             self.vm()?;

@@ -2,14 +2,21 @@
 
 use super::{Agent, StepError, grouping};
 use crate::hypervisor::{Hypervisor, Status, VmInstance};
-use crate::state::{Vm, Wanted};
+use crate::state::{Grouping, Vm, Wanted};
 use crate::storage::Storage;
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// An interrupted attach or detach leaves the guest paused, and perhaps its disks ungrouped.
     pub(super) async fn unpause(&self, vm: &Vm, instance: &VmInstance) -> Result<(), StepError> {
-        if vm.spec.disks.len() > 1 {
-            grouping::ensure_live(&self.cluster, &self.disks, vm, instance.generation).await?;
+        if vm.spec.disks.len() > 1 && vm.guest.grouping == Some(Grouping::Together) {
+            Box::pin(grouping::ensure(
+                &self.cluster,
+                &self.disks,
+                vm,
+                instance.generation,
+                grouping::IfRefused::RunApart,
+            ))
+            .await?;
             if !self.is_current(vm).await? {
                 return Ok(());
             }

@@ -20,7 +20,7 @@ use super::{Agent, StepError};
 use crate::cluster::raft::AskError;
 use crate::hypervisor::{Hypervisor, HypervisorError, Status, VmInstance};
 use crate::memory::Paging;
-use crate::state::{Command, Found, Memory, Refused, State, Vm, Wanted};
+use crate::state::{Command, Found, LiveChange, Memory, Refused, State, Vm, Wanted};
 use crate::storage::DiskError;
 use crate::storage::Storage;
 
@@ -157,11 +157,10 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
         if let Some(why) = self.memory_obstacle(vm).await {
             let why = format!("this node cannot load its memory: {why}");
-            return match self
-                .cluster
-                .known()
-                .look(|state| state.boots_without_memory(vm))
-            {
+            return match self.cluster.known().look(|state| {
+                state.boots_without_memory(vm)
+                    || vm.is_unused_fork() && crate::scheduler::elsewhere(state, vm).is_none()
+            }) {
                 true => self.discard(vm, generation, &why).await,
                 false => Err(self.launch_error(vm, HypervisorError(kept(vm, &why)))),
             };
@@ -208,6 +207,24 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         self.still_ours()?;
         self.hypervisor.resume(&machine).await?;
         Ok(true)
+    }
+
+    pub(super) async fn retry_other_nodes(&self, name: &Name) {
+        let placement = self.cluster.known().look(|state| {
+            state
+                .vms
+                .get(name)
+                .filter(|it| it.memory.is_some() && !it.unfit.is_empty())?
+                .placement
+        });
+        if let Some(placement) = placement {
+            self.commit(LiveChange::RetryNodes {
+                vm: name.clone(),
+                generation: placement.generation,
+            })
+            .await
+            .ok();
+        }
     }
 
     async fn is_memory_gone(&self, vm: &Vm) -> bool {
@@ -317,7 +334,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
 fn kept(vm: &Vm, why: &str) -> String {
     format!(
-        "{why}; its saved memory is kept, and `blixard vm restart {} --now` boots without it",
+        "{why}; its saved memory is kept while Blixard retries, and `blixard vm restart {} --now` boots without it",
         vm.spec.name
     )
 }

@@ -10,6 +10,7 @@ use blixard_api::guest;
 use blixard_guest::protocol::{
     AGENT, CONNECTIONS_MAX, DATA_BYTES_MAX, Frame, Message, Process, Request, SESSIONS_MAX, WINDOW,
 };
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::io::{AsyncRead, AsyncWriteExt as _, BufReader};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
@@ -42,6 +43,7 @@ struct Shared {
     traffic: Arc<Semaphore>,
     /// Each clone keeps the VM awake.
     awake: Arc<()>,
+    is_reported_missing: AtomicBool,
 }
 
 impl Default for Shared {
@@ -49,6 +51,7 @@ impl Default for Shared {
         Self {
             traffic: Arc::new(Semaphore::new(1)),
             awake: Arc::default(),
+            is_reported_missing: AtomicBool::new(false),
         }
     }
 }
@@ -247,6 +250,10 @@ impl Link {
         failure_of(command, session)
             .await?
             .map_or(Ok(()), |why| Err(io::Error::other(why)))
+    }
+
+    pub(super) fn report_missing(&self) -> bool {
+        !self.1.is_reported_missing.swap(true, Ordering::Relaxed)
     }
 
     /// Mounts the volumes that the boot has left unmounted, or returns why it cannot.

@@ -356,6 +356,9 @@ impl Gateway {
         };
         let name = path_name(parts, kind).await?;
         let key = self.node.locate(caller, kind, &name).await?;
+        if is_for_change(parts) {
+            known.look(|state| caller.check_namesakes(state, kind, &name, &key))?;
+        }
         // The retry of a delete has to get the result of its first attempt.
         let may_be_retry = parts
             .uri
@@ -382,6 +385,20 @@ impl Gateway {
         }
         parts.extensions.insert(Key(key.clone()));
         Ok(known.look(|state| caller.beside(state, kind, &key)))
+    }
+}
+
+fn is_for_change(parts: &Parts) -> bool {
+    match parts.method.is_safe() {
+        // The CLI looks a resource up, and then changes it in the namespace that it found.
+        true => parts
+            .uri
+            .query()
+            .is_some_and(|it| it.contains("for_change=true")),
+        false => !matches!(
+            parts.uri.path().split('/').nth(4),
+            Some("invocations" | "logs" | "console")
+        ),
     }
 }
 

@@ -72,7 +72,9 @@ pub(super) fn warnings(state: &State, vm: &Vm) -> impl Iterator<Item = String> {
         .mount_error
         .iter()
         .map(|why| format!("cannot mount {why}"))
+        .chain(vm.unfinished_rollback())
         .chain(state.mixed_classes(vm))
+        .chain(state.ungrouped(vm))
 }
 
 pub(super) fn vm_status(state: &State, it: &Vm) -> VmStatus {

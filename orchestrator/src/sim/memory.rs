@@ -110,3 +110,27 @@ fn memory_survives_a_stalled_hypervisor_broken_nodes_and_a_store_outage() {
         assert_eq!(wrong, [""; 0], "seed {seed}");
     }
 }
+
+#[test]
+fn a_resume_returns_to_the_only_node_that_has_recovered() {
+    for repaired in outages::ALL {
+        let (wrong, _) = play_script(0, Planted::Nothing, async |play| {
+            play.stage.set_latency(Some(20));
+            Box::pin(play.set_up()).await;
+            play.wait(10, &[]).await;
+            let vm = machine(0).name;
+            assert!(play.ask(want(vm.clone(), Wanted::Suspended)).await);
+            play.wait(40, &[]).await;
+            play.stage.break_hypervisors(&outages::ALL);
+            assert!(play.ask(want(vm.clone(), Wanted::Running)).await);
+            play.wait(40, &[]).await;
+            play.stage.break_hypervisors(&Vec::from_iter(
+                outages::ALL.into_iter().filter(|it| *it != repaired),
+            ));
+            play.wait(150, &[]).await;
+            assert_eq!(play.stage.runs(&vm), [repaired]);
+            play.stage.break_hypervisors(&[]);
+        });
+        assert_eq!(wrong, [""; 0]);
+    }
+}

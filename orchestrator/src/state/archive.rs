@@ -72,6 +72,9 @@ pub(crate) enum ArchiveChange {
         id: u64,
         how: RestorePoint,
         memory: Option<Memory>,
+        /// The forks that the proposer made of attached volumes.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        copies: Vec<Name>,
     },
     /// Keeps a VM that is on no node from starting, by a lock on `disk`. Unlike a volume lock, it allows a suspended VM.
     LockVm {
@@ -320,7 +323,11 @@ impl State {
                     .disks
                     .iter()
                     .map(|it| &it.name)
-                    .filter(|it| self.schema >= 12 && !disks.contains(it) && vm.made.contains(it))
+                    .filter(|it| {
+                        self.schema >= 12
+                            && !disks.contains(it)
+                            && (vm.made.contains(it) || self.volumes.contains_key(it))
+                    })
                     .map(save)
                     .collect(),
                 slots: vm.guest.slots.clone().filter(|_| memory.is_some()),
@@ -390,8 +397,20 @@ impl State {
             } => {
                 self.finish_purge(*id, *generation, *has_backups)?;
             }
-            ArchiveChange::Restore { id, how, memory } => {
-                self.restore_point(*id, how, memory.as_ref(), at_ms)?;
+            ArchiveChange::Restore {
+                id,
+                how,
+                memory,
+                copies,
+            } => {
+                let plan =
+                    Some(self.plan_restore(*id, how, at_ms)?).filter(|it| it.copies == *copies);
+                self.restore_point(
+                    *id,
+                    &plan.ok_or(super::ResourceError::Outdated)?,
+                    memory.as_ref(),
+                    at_ms,
+                )?;
             }
             ArchiveChange::LockVm { disk, node, token } => {
                 self.may_lock(disk, super::Access::Offline)?;

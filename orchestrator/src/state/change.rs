@@ -24,7 +24,6 @@ pub(crate) struct Entry {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged, try_from = "serde_json::Value")]
-#[expect(clippy::large_enum_variant, reason = "most changes are commands")]
 pub(crate) enum Change {
     Command(Command),
     Added(Added),
@@ -100,10 +99,15 @@ impl Change {
             Self::Added(Added::SnapshotTaken(_)) => 11,
             Self::Added(
                 Added::Deleting(..)
-                | Added::Live(LiveChange::MountError { .. })
+                | Added::Live(
+                    LiveChange::MountError { .. }
+                    | LiveChange::Grouping { .. }
+                    | LiveChange::RetryNodes { .. },
+                )
                 | Added::Snapshot(
                     SnapshotChange::Add { .. }
                     | SnapshotChange::Fork { .. }
+                    | SnapshotChange::Begin { .. }
                     | SnapshotChange::Restore { .. },
                 ),
             ) => 12,

@@ -50,6 +50,16 @@ impl State {
         })
     }
 
+    /// A warning for a VM whose disks should be in a group, and are not.
+    pub(crate) fn ungrouped(&self, vm: &Vm) -> Option<String> {
+        let why = match &vm.guest.grouping {
+            Some(super::Grouping::Apart(why)) => why,
+            None if vm.runs_at().is_some() => "it started before every node was upgraded",
+            _ => return None,
+        };
+        (self.grouped_disks(vm).len() > 1).then(|| format!("until its next start, a failover can leave its disks from different instants: {why}"))
+    }
+
     /// Why a failover can leave the VM's disks from different instants.
     pub(crate) fn mixed_classes(&self, vm: &Vm) -> Option<String> {
         let classes = || {
@@ -135,6 +145,22 @@ impl Vm {
             .iter()
             .map(|it| &it.name)
             .filter(|it| self.made.contains(it) || self.created.contains(it))
+    }
+
+    /// The VM without the disks that `is_kept` rejects.
+    pub(crate) fn with_disks(&self, is_kept: impl Fn(&Name) -> bool) -> Box<Self> {
+        let mut vm = Box::new(self.clone());
+        vm.spec.disks.retain(|it| is_kept(&it.name));
+        vm.guest.settings.mounts.retain(|_, it| is_kept(it));
+        vm
+    }
+
+    /// Why its disks may be from different instants, so that it must not run or be backed up.
+    pub(crate) fn unfinished_rollback(&self) -> Option<String> {
+        let (name, snapshot) = (&self.spec.name, &self.guest.rollback.as_ref()?.0);
+        Some(format!(
+            "its rollback is unfinished; run `blixard vm snapshot restore {name} {snapshot}` again, or restore another snapshot"
+        ))
     }
 
     /// The disks that outlive the VM.

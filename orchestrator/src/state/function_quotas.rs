@@ -42,10 +42,11 @@ impl State {
             .tenancy
             .namespaces
             .get(&self.home(Kind::Function, &function.spec.name));
-        quota.is_none_or(|it| {
-            (it.cpus.is_none() || version.cpus <= cpus)
-                && (it.memory_mb.is_none() || version.memory_mb <= memory_mb)
-        })
+        self.schema < 12
+            || quota.is_none_or(|it| {
+                (it.cpus.is_none() || version.cpus <= cpus)
+                    && (it.memory_mb.is_none() || version.memory_mb <= memory_mb)
+            })
     }
 
     pub(super) fn check_aliased_quota(&self, change: &FunctionChange) -> Result<(), ResourceError> {

@@ -67,6 +67,14 @@ pub struct Guest {
     pub(crate) workload: Option<Box<Workload>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) mount_error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) grouping: Option<super::Grouping>,
+    /// The snapshot of an unfinished rollback, and the VM's revision before the first attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) rollback: Option<(String, u64)>,
+    /// The disks that a rollback forked in the place of a detached volume, each with that volume's export.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) copies: BTreeMap<Name, String>,
     /// When traffic woke it, until its health check passes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) woken_ms: Option<u64>,

@@ -10,6 +10,12 @@ use super::{State, Vm};
 
 const MACHINE_PREFIX: &str = "pc-q35-";
 
+impl Vm {
+    pub(crate) fn is_unused_fork(&self) -> bool {
+        self.guest.needs_identity && self.guest.started.is_none()
+    }
+}
+
 impl State {
     /// Why the node cannot continue from the VM's memory. A node that has reported nothing gets to try.
     pub(crate) fn memory_mismatch(&self, vm: &Vm, node: NodeId) -> Option<String> {
@@ -29,8 +35,7 @@ impl State {
 
     /// A VM waits for a node that can load its memory. Only a fork that has never run has nothing of its own to lose.
     pub(crate) fn boots_without_memory(&self, vm: &Vm) -> bool {
-        self.schema < 12
-            || self.fits_no_node(vm) && vm.guest.needs_identity && vm.guest.started.is_none()
+        self.schema < 12 || self.fits_no_node(vm) && vm.is_unused_fork()
     }
 
     /// Such a VM is placed anyway, so that its node reports the cause.

@@ -44,14 +44,17 @@ impl State {
             .map(|it| &it.image)
     }
 
+    pub(super) fn held_images(&self) -> impl Iterator<Item = &Image> {
+        self.images
+            .values()
+            .filter(|it| it.is_held)
+            .map(|it| &it.image)
+    }
+
     /// The deleted images that nothing boots any more.
     pub(crate) fn unneeded_images(&self) -> Vec<Name> {
-        let mut held: std::collections::BTreeSet<&Name> = self
-            .images
-            .iter()
-            .filter(|it| it.1.is_held)
-            .map(|it| it.0)
-            .collect();
+        let mut held: std::collections::BTreeSet<&Name> =
+            self.held_images().map(|it| &it.id).collect();
         if !held.is_empty() {
             for id in self
                 .archive

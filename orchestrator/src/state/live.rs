@@ -28,6 +28,13 @@ pub(crate) enum LiveChange {
         generation: Generation,
         error: Option<String>,
     },
+    Grouping {
+        vm: Name,
+        generation: Generation,
+        grouping: Grouping,
+    },
+    /// The nodes that could not load the VM's memory may have recovered.
+    RetryNodes { vm: Name, generation: Generation },
     /// Only the disks and mounts of the definition are new. A disk is added before the hypervisor has it, and removed after.
     Disks {
         vm: Box<VmDefinition>,
@@ -35,10 +42,22 @@ pub(crate) enum LiveChange {
     },
 }
 
+/// Whether a VM's disks are published at one cut.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Grouping {
+    Together,
+    /// With the cause.
+    Apart(String),
+}
+
 impl LiveChange {
     pub(super) fn vm(&self) -> &Name {
         match self {
-            Self::Workload { vm, .. } | Self::MountError { vm, .. } => vm,
+            Self::Workload { vm, .. }
+            | Self::MountError { vm, .. }
+            | Self::Grouping { vm, .. }
+            | Self::RetryNodes { vm, .. } => vm,
             Self::Disks { vm, .. } => &vm.spec.name,
         }
     }
@@ -56,13 +75,21 @@ impl State {
     pub(super) fn change_live(&mut self, change: &LiveChange, at_ms: u64) -> Result<(), Refused> {
         let (LiveChange::Workload { generation, .. }
         | LiveChange::MountError { generation, .. }
+        | LiveChange::Grouping { generation, .. }
+        | LiveChange::RetryNodes { generation, .. }
         | LiveChange::Disks { generation, .. }) = change;
         let name = change.vm();
-        if self
+        let may_be_starting = matches!(
+            change,
+            LiveChange::Grouping { .. } | LiveChange::RetryNodes { .. }
+        );
+        let vm = self
             .vms
             .get(name)
-            .and_then(|it| it.runs_at())
-            .is_none_or(|it| it.1 != *generation)
+            .filter(|it| may_be_starting || it.runs_at().is_some());
+        if vm
+            .and_then(|it| it.placement)
+            .is_none_or(|it| it.generation != *generation)
         {
             return Err(Refused::Stale(name.clone()));
         }
@@ -83,6 +110,14 @@ impl State {
                 }
                 Ok(())
             }
+            LiveChange::Grouping { grouping, .. } => {
+                self.vm(name)?.guest.grouping = Some(grouping.clone());
+                if let Some(what) = self.ungrouped(&self.vms[name]) {
+                    self.event(name, at_ms, what);
+                }
+                Ok(())
+            }
+            LiveChange::RetryNodes { .. } => self.vm(name).map(|it| it.unfit.clear()),
             LiveChange::Disks { vm, .. } => self.change_disks(vm, *generation, at_ms),
         }
     }

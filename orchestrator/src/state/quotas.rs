@@ -202,6 +202,32 @@ impl State {
         {
             costs.add(self, Demand::Disk(name, *size_gb));
         }
+        for disk in self.archive.kept_for_snapshots(namespace) {
+            costs.raise(
+                "purged disk",
+                &disk.export,
+                [
+                    0,
+                    0,
+                    0,
+                    0,
+                    mb_from_gb(disk.size_gb) + self.snapshots_mb(&disk.export),
+                ],
+            );
+        }
+        for image in self.held_images().filter(|it| has(Kind::Image, &it.name)) {
+            let parts = image
+                .parts
+                .iter()
+                .filter(|it| *it.0 != blixard_api::image::Part::Disk);
+            costs.add(
+                self,
+                Demand::Image(
+                    &image.id,
+                    parts.map(|it| it.1.size_bytes.div_ceil(1 << 20)).sum(),
+                ),
+            );
+        }
         for image in self.images().filter(|it| has(Kind::Image, &it.name)) {
             costs.add(
                 self,

@@ -1,5 +1,6 @@
 //! Failover policies, the trash, backups and wrong clocks in the state machine.
 
+mod rollbacks;
 mod upgrades;
 
 use blixard_api::recovery::Source;

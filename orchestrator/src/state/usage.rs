@@ -39,7 +39,7 @@ pub(crate) struct Ledger {
 }
 
 impl Vm {
-    pub(super) fn has_disk(&self, disk: &Name) -> bool {
+    pub(crate) fn has_disk(&self, disk: &Name) -> bool {
         self.made.contains(disk) || self.created.contains(disk)
     }
 }

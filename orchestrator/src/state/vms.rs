@@ -218,6 +218,13 @@ impl State {
             vm.unfit.clear();
         }
         if vm.wanted == wanted {
+            // A client that repeats a failed resume waits for the next attempt.
+            if schema >= 12
+                && (wanted, vm.phase) == (Wanted::Running, Phase::Failed)
+                && vm.memory.is_some()
+            {
+                vm.phase = Phase::Starting;
+            }
             return Ok(());
         }
         // A resume that has not used the saved memory yet can be cancelled.

@@ -167,6 +167,7 @@ impl State {
         // A VM that gets a disk of this name again must create it.
         for vm in self.vms.values_mut() {
             vm.made.remove(name);
+            vm.guest.copies.remove(name);
         }
         self.volumes.remove(name);
         self.ledger.origins.remove(name);

@@ -321,9 +321,39 @@ impl Storage for GlideFs {
         let [first, others @ ..] = disks else {
             return Ok(Some(false));
         };
-        self.regroup(first, others)
+        let changed = self
+            .regroup(first, others)
             .await
-            .map_err(|error| failed(first, &error))
+            .map_err(|error| failed(first, &error))?;
+        // An older server could not take a disk out of a group that it shares with other volumes.
+        for disk in disks.iter().filter(|_| changed.is_none()) {
+            let export = self
+                .ask(Method::GET, disk.as_str(), None)
+                .await
+                .map_err(|error| failed(disk, &error))?;
+            if let Some(id) = export["group"]["id"].as_str() {
+                let group: Value = self
+                    .request(Method::GET, &format!("/api/groups/{id}"), None)
+                    .await
+                    .map_err(|error| failed(disk, &error))?;
+                if group["members"].as_array().is_some_and(|members| {
+                    members.len() == disks.len()
+                        && disks
+                            .iter()
+                            .all(|disk| members.iter().any(|it| it["name"] == disk.as_str()))
+                }) {
+                    return Ok(Some(false));
+                }
+                return Err(DiskError {
+                    is_final: true,
+                    ..broken(
+                        disk,
+                        &"it is in a group, which needs a newer GlideFS on this node",
+                    )
+                });
+            }
+        }
+        Ok(changed)
     }
 
     async fn fork_disk(&self, disk: &DiskSpec, request_id: &str) -> Result<(), ClientError> {

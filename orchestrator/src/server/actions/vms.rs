@@ -12,6 +12,7 @@ use blixard_api::kinds;
 use blixard_api::model::Name;
 use blixard_api::operations::VmWarmth;
 use blixard_api::recovery::Purge;
+use blixard_api::recovery::VmRestored;
 use blixard_api::requests::{Fork, Migrate, Options, Restart, SetState, TakeSnapshot};
 use blixard_api::resources::Done;
 use blixard_api::resources::{Plan, Snapshot, VmActivity, Wanted, WhyNot};
@@ -51,7 +52,7 @@ pub(super) fn operations() -> Vec<Operation> {
         op("DELETE /v1/vms/{name}/snapshots/{snapshot}", Operator, VM, "Delete a snapshot", delete_snapshot).returns(of::<Value>),
         op("GET /v1/vms/{name}/checkpoints", Viewer, VM, "Name the snapshots that include memory", list_checkpoints).returns(of::<Vec<String>>),
         op("POST /v1/vms/{name}/checkpoints", Operator, VM, "Snapshot a VM with its memory", take_checkpoint).takes(of::<TakeSnapshot>).returns(of::<TakeSnapshot>),
-        op("POST /v1/vms/{name}/restore", Operator, VM, "Resume a stopped VM from a snapshot with memory", restore).takes(of::<TakeSnapshot>),
+        op("POST /v1/vms/{name}/restore", Operator, VM, "Roll a stopped VM back to a snapshot, and start it", restore).takes(of::<TakeSnapshot>).returns(of::<VmRestored>),
         op("GET /v1/vms/{name}/egress", Viewer, VM, "Show a VM's egress policy, once its node enforces it", egress).returns(of::<Egress>),
         op("POST /v1/sandbox-environment", Operator, Namespace, "Prepare the default template, and show the variables for the E2B SDKs", sandbox_environment).returns(of::<BTreeMap<String, String>>),
         op("GET /v1/vms/{name}/plan", Viewer, VM, "Rank the nodes for a VM", plan).returns(of::<Plan>),
@@ -219,7 +220,7 @@ async fn restore(
     Extension(Key(key)): Extension<Key>,
     options: Query<Options>,
     body: Json<TakeSnapshot>,
-) -> Reply<Done> {
+) -> Reply<VmRestored> {
     node.restore_vm(&caller, &key, &body.name, &options)
         .await
         .map(Json)

@@ -120,20 +120,32 @@ impl Caller {
                 Some(state.key_of_reference(Some(namespace), kind, &name.to_local(), now_ms()))
                     .filter(|it| state.is_visible(namespace, kind, it))
             }
-            None => {
-                let key = state.find_anywhere(kind, name, now_ms())?;
-                if let Some(namespace) = state.deleted_namesake(kind, &key, now_ms()) {
-                    let home = state.home(kind, &key);
-                    return Err(ApiError::not_found(format!(
-                        "{kind} `{name}` was deleted from namespace `{namespace}`; for the one in `{home}`, add --namespace {home}"
-                    )));
-                }
-                Some(key)
-            }
+            None => Some(state.find_anywhere(kind, name, now_ms())?),
         };
         Ok(key
             .filter(|it| self.sees(state, kind, it))
             .ok_or_else(|| ResourceError::NotFound(kind, name.clone()))?)
+    }
+
+    /// Refuses a change that names no namespace, if it may be meant for a deleted resource with the name of `key`.
+    pub(crate) fn check_namesakes(
+        &self,
+        state: &State,
+        kind: Kind,
+        name: &Name,
+        key: &Name,
+    ) -> Result<()> {
+        match state.deleted_namesake(kind, key, now_ms()) {
+            Some(namespace)
+                if !self.is_peer && self.namespace.is_none() && name.qualifier().is_none() =>
+            {
+                let home = state.home(kind, key);
+                Err(ApiError::not_found(format!(
+                    "{kind} `{name}` was deleted from namespace `{namespace}`; for the one in `{home}`, add --namespace {home}"
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns the namespace that the request acts in.

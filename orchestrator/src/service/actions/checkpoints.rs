@@ -477,6 +477,10 @@ fn check_new(state: &State, vm: &Vm, name: &str) -> Result<()> {
         )))
     } else if let Some(why) = vm.guest.settings.suspend_obstacle() {
         Err(ApiError::conflict(format!("`{key}`: {why}")))
+    } else if vm.memory.is_some() && vm.wanted == Wanted::Running {
+        Err(ApiError::conflict(format!(
+            "VM `{key}` is waiting to resume; run `blixard vm suspend {key}` first"
+        )))
     } else if !matches!(vm.phase, Phase::Running | Phase::Suspended) {
         Err(ApiError::conflict(format!(
             "VM `{key}` is not running or suspended, so it has no memory; start it first"

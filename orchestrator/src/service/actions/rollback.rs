@@ -1,7 +1,7 @@
 //! Rolls VMs back to their snapshots, and deletes snapshots wherever their disks are by now.
 
 use blixard_api::model::{DiskSpec, Name};
-use blixard_api::recovery::policy_of;
+use blixard_api::recovery::{VmRestored, policy_of};
 use blixard_api::requests::Options;
 use blixard_api::storage::Backing;
 use blixard_api::volume::SnapshotAction;
@@ -9,7 +9,7 @@ use hyper::{Method, StatusCode};
 
 use crate::agent::memory_volume::MemoryVolume;
 use crate::service::{ApiError, Node, Result};
-use crate::state::{Change, Checkpoint, CheckpointChange, Done, SnapshotChange, SnapshotPlan, Vm};
+use crate::state::{Change, Checkpoint, CheckpointChange, SnapshotChange, SnapshotPlan, State, Vm};
 use crate::storage::{Storage, automatic_snapshot, is_automatic};
 
 /// Each rollback keeps the replaced content as a snapshot. A volume keeps this many of them.
@@ -24,7 +24,7 @@ impl Node {
         vm: &Vm,
         name: &str,
         options: &Options,
-    ) -> Result<Done> {
+    ) -> Result<VmRestored> {
         let key = &vm.spec.name;
         let is_plain = self
             .cluster
@@ -43,103 +43,157 @@ impl Node {
                 "VM `{key}` has no snapshot `{name}`; see `blixard vm snapshot list {key}`"
             )));
         }
-        self.while_locked(vm, options, || {
-            Box::pin(self.roll_back_locked(key, name, checkpoint))
-        })
-        .await
+        let (mut restored, mut replaced) = (VmRestored::default(), Vec::new());
+        let work = Box::pin(async {
+            let vm = Box::new(self.find_vm(key).await?);
+            let plan = self
+                .cluster
+                .known()
+                .look(|state| plan_rollback(state, &vm, name))?;
+            (restored.notes, replaced) =
+                (plan.surroundings.notes.clone(), plan.replaced_copies(&vm));
+            self.roll_back_locked(&vm, name, plan, checkpoint).await
+        });
+        restored.revision = self.while_locked(vm, options, || work).await?.revision;
+        for copy in replaced {
+            if let Err(error) = Box::pin(self.delete_volume(copy, false, &Options::default())).await
+            {
+                restored.notes.push(error.message);
+            }
+        }
+        Ok(restored)
     }
 
     async fn roll_back_locked(
         &self,
-        key: &Name,
+        vm: &Vm,
         name: &str,
+        plan: Box<SnapshotPlan>,
         checkpoint: Option<Box<Checkpoint>>,
     ) -> Result<()> {
-        let (vm, schema) = (
-            Box::new(self.find_vm(key).await?),
-            self.cluster.known().look(|state| state.schema),
-        );
-        if vm.memory.is_some() {
-            return Err(ApiError::conflict(format!(
-                "VM `{key}` is suspended; discard its memory with `blixard vm stop {key} --now` first"
-            )));
-        } else if schema < 12 && checkpoint.as_ref().is_some_and(|it| !it.fits(&vm)) {
-            return Err(ApiError::conflict(format!(
-                "VM `{key}` has had its hardware or settings changed since `{name}`; upgrade every node, or fork the snapshot"
-            )));
-        }
-        let plan = self.cluster.known().look(|state| {
-            let plan = state.plan_snapshot(&vm, name, None)?;
-            state.may_roll_back(&plan).map(|()| plan)
-        })?;
         let forks: Vec<(DiskSpec, Backing)> = plan
             .forks
             .iter()
             .map(|(disk, it)| (disk.clone(), it.clone().unwrap_or_default().backing))
             .collect();
+        // A repeat of an interrupted rollback adopts the forks that it left.
+        let revision = vm.guest.rollback.as_ref().map_or(vm.changed, |it| it.1);
+        let token = format!(
+            "rollback-{revision}-{:.8}",
+            blake3::hash(name.as_bytes()).to_hex()
+        );
         let mut forked = 0;
         let outcome: Result<()> = Box::pin(async {
- for (disk, backing) in &forks {
-  // A repeat of an interrupted rollback adopts the forks that it left.
-  Box::pin(self.disks.clone_in(disk, backing, &format!("rollback-{}", vm.changed))).await?;
-  forked += 1; }
- if checkpoint.is_some() {
-  let (volume, before) = (key.of_memory(), automatic_snapshot());
-  self.disks.roll_back_disk(&volume, name, Some(&before)).await?;
-  self.disks.remove_snapshot(&volume, &before).await?; }
- Box::pin(self.roll_back_disks(&vm, &plan, name)).await.map_err(|mut error| { error.message += "; some disks may be rolled back already, so repeat this before you start the VM"; error })?;
- let memory = match &checkpoint {
-  Some(it) => Some(MemoryVolume::of(&self.disks, &plan.vm.spec).with_cuts(it.bytes).await.map_err(|error| ApiError::conflict(error.to_string()))?),
-  None => None, };
- let change: Change = match checkpoint.zip(memory) {
-  Some((checkpoint, memory)) if schema < 12 => CheckpointChange::Restore { checkpoint, memory }.into(),
-  memory => SnapshotChange::Restore { plan, memory }.into(), };
- self.commit(change).await }).await;
+            for (disk, backing) in &forks {
+                Box::pin(self.disks.clone_in(disk, backing, &token)).await?;
+                forked += 1;
+            }
+            Box::pin(self.begin_rollback(vm, &plan, name)).await?;
+            Box::pin(self.finish_rollback(name, plan, checkpoint))
+                .await
+                .map_err(|mut error| {
+                    error.message += "; the rollback is unfinished, so repeat it";
+                    error
+                })
+        })
+        .await;
         if outcome.as_ref().is_err_and(|it| !it.is_indeterminate()) {
             Box::pin(self.discard_forks(&forks[..forked])).await;
         }
         outcome
     }
 
-    async fn roll_back_disks(&self, vm: &Vm, plan: &SnapshotPlan, name: &str) -> Result<()> {
-        let before = automatic_snapshot();
-        let is_kept = |disk: &Name| plan.vm.spec.disks.iter().any(|it| it.name == *disk);
-        let mut replaced = Box::new(vm.clone());
-        replaced
-            .spec
-            .disks
-            .retain(|disk| is_kept(&disk.name) || vm.existing_disks().any(|it| *it == disk.name));
-        replaced
-            .guest
-            .settings
-            .mounts
-            .retain(|_, disk| replaced.spec.disks.iter().any(|it| it.name == *disk));
-        for disk in &replaced.spec.disks {
-            self.make_room_for_rollback(&disk.name, name).await?;
-        }
-        for DiskSpec { name: disk, .. } in &replaced.spec.disks {
-            match is_kept(disk) {
-                true => self.disks.roll_back_disk(disk, name, Some(&before)).await?,
-                false => self.disks.take_snapshot(disk, &before).await?,
+    /// Keeps the VM's current state as a snapshot, unless an unfinished rollback has done so.
+    async fn begin_rollback(&self, vm: &Vm, plan: &SnapshotPlan, name: &str) -> Result<()> {
+        if vm.guest.rollback.is_none() {
+            let replaced = vm.with_disks(|disk| {
+                vm.has_disk(disk) || plan.vm.spec.disks.iter().any(|it| it.name == *disk)
+            });
+            let (disks, before) = (
+                Vec::from_iter(replaced.spec.disks.iter().map(|it| it.name.clone())),
+                automatic_snapshot(),
+            );
+            for disk in &disks {
+                if !self
+                    .prune_automatic(disk, AUTOMATIC_MAX - 1, 2, name)
+                    .await?
+                {
+                    return Err(ApiError::conflict(format!(
+                        "a rollback needs room for two more snapshots of `{disk}`; delete some first"
+                    )));
+                }
             }
+            Box::pin(self.snapshot_together(&replaced, &disks, &before)).await?;
+            self.record_snapshot(&replaced, &before).await?;
         }
-        self.record_snapshot(&replaced, &before).await
+        self.change_catalog(SnapshotChange::Begin {
+            vm: vm.spec.name.clone(),
+            name: name.to_owned(),
+        })
+        .await
+    }
+
+    async fn finish_rollback(
+        &self,
+        name: &str,
+        plan: Box<SnapshotPlan>,
+        checkpoint: Option<Box<Checkpoint>>,
+    ) -> Result<()> {
+        let volume = MemoryVolume::of(&self.disks, &plan.vm.spec);
+        let mut disks = Vec::from_iter(plan.vm.spec.disks.iter().map(|it| &it.name));
+        disks.retain(|disk| plan.forks.iter().all(|it| it.0.name != **disk));
+        disks.extend(checkpoint.is_some().then_some(&volume.name));
+        for disk in disks {
+            let surplus = automatic_snapshot();
+            self.disks
+                .roll_back_disk(disk, name, Some(&surplus))
+                .await?;
+            self.disks.remove_snapshot(disk, &surplus).await?;
+        }
+        let memory = match &checkpoint {
+            Some(it) => Some(
+                volume
+                    .with_cuts(it.bytes)
+                    .await
+                    .map_err(|error| ApiError::conflict(error.to_string()))?,
+            ),
+            None => None,
+        };
+        let change: Change = match checkpoint.zip(memory) {
+            Some((checkpoint, memory)) if self.cluster.known().look(|state| state.schema < 12) => {
+                CheckpointChange::Restore { checkpoint, memory }.into()
+            }
+            memory => SnapshotChange::Restore { plan, memory }.into(),
+        };
+        self.commit(change).await
     }
 
     pub(super) async fn make_room_for_rollback(&self, disk: &Name, target: &str) -> Result<()> {
-        self.prune_automatic(disk, AUTOMATIC_MAX - 1, target).await
+        self.prune_automatic(disk, AUTOMATIC_MAX - 1, 1, target)
+            .await
+            .map(drop)
     }
 
     /// Does nothing for a snapshot that is not a backup.
     pub(crate) async fn make_room_for_backup(&self, disk: &Name, snapshot: &str) -> Result<()> {
         match policy_of(snapshot) {
-            Some(_) => self.prune_automatic(disk, SNAPSHOTS_MAX, snapshot).await,
+            Some(_) => self
+                .prune_automatic(disk, SNAPSHOTS_MAX, 1, snapshot)
+                .await
+                .map(drop),
             None => Ok(()),
         }
     }
 
-    /// Deletes the oldest automatic snapshots, other than `spared`, until at most `keep` are left and one more snapshot fits.
-    async fn prune_automatic(&self, disk: &Name, keep: usize, spared: &str) -> Result<()> {
+    /// Deletes the oldest automatic snapshots, other than `spared`, until at most `keep` are left and `room` more snapshots
+    /// fit. Returns whether they do.
+    pub(crate) async fn prune_automatic(
+        &self,
+        disk: &Name,
+        keep: usize,
+        room: usize,
+        spared: &str,
+    ) -> Result<bool> {
         let all = self.disks.list_snapshots(disk).await?;
         let automatic = Vec::from_iter(
             all.iter()
@@ -148,11 +202,11 @@ impl Node {
         let surplus = automatic
             .len()
             .saturating_sub(keep)
-            .max((all.len() + 1).saturating_sub(SNAPSHOTS_MAX));
-        for it in automatic.into_iter().take(surplus) {
+            .max((all.len() + room).saturating_sub(SNAPSHOTS_MAX));
+        for it in automatic.iter().take(surplus) {
             self.remove_snapshot(disk, &it.name).await?;
         }
-        Ok(())
+        Ok(surplus <= automatic.len())
     }
 
     pub(crate) async fn delete_snapshot(
@@ -211,4 +265,20 @@ impl Node {
         }
         Ok(())
     }
+}
+
+fn plan_rollback(state: &State, vm: &Vm, name: &str) -> Result<Box<SnapshotPlan>> {
+    let key = &vm.spec.name;
+    if vm.memory.is_some() {
+        return Err(ApiError::conflict(format!(
+            "VM `{key}` is suspended; discard its memory with `blixard vm stop {key} --now` first"
+        )));
+    } else if state.schema < 12 && state.checkpoint(key, name).is_some_and(|it| !it.fits(vm)) {
+        return Err(ApiError::conflict(format!(
+            "VM `{key}` has had its hardware or settings changed since `{name}`; upgrade every node, or fork the snapshot"
+        )));
+    }
+    let plan = state.plan_snapshot(vm, name, None)?;
+    state.may_roll_back(&plan)?;
+    Ok(plan)
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use blixard_api::model::Name;
+use blixard_api::recovery::VmRestored;
 use blixard_api::recovery::policy_of;
 use blixard_api::requests::{Options, TakeSnapshot};
 use blixard_api::resources::Snapshot;
@@ -14,7 +15,6 @@ use blixard_api::volume::SnapshotAction;
 use crate::cluster::raft::AskError;
 use crate::service::ApiError;
 use crate::service::{Caller, Node, Result};
-use crate::state::Done;
 use crate::state::{Kind, State, UsageChange, mb_from_gb};
 
 impl Node {
@@ -60,17 +60,24 @@ impl Node {
         vm: &Name,
         snapshot: &str,
         options: &Options,
-    ) -> Result<Done> {
+    ) -> Result<VmRestored> {
         if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
-            return Ok(done);
+            let mut restored = VmRestored::default();
+            restored.revision = done.revision;
+            return Ok(restored);
         }
         let vm = Box::new(self.find_vm(vm).await?);
-        for disk in &vm.spec.disks {
+        for disk in vm.spec.disks.iter().filter(|_| vm.guest.rollback.is_none()) {
             self.check_restore_quota(caller, &disk.name).await?;
         }
         let done = Box::pin(self.roll_back_vm(&vm, snapshot, options)).await?;
         for disk in &vm.spec.disks {
-            Box::pin(self.count_snapshots(caller, &disk.name, false)).await?;
+            if self
+                .read(|state| state.exists(Kind::Volume, &disk.name))
+                .await?
+            {
+                Box::pin(self.count_snapshots(caller, &disk.name, false)).await?;
+            }
         }
         Ok(done)
     }

@@ -47,7 +47,6 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         Ok(request)
     }
 
-    /// Does nothing until every node is upgraded.
     pub(super) async fn record_snapshot(&self, vm: &Vm, name: &str) -> Result<()> {
         let disks = Vec::from_iter(vm.spec.disks.iter().map(|it| it.name.clone()));
         let saved = Box::new(
@@ -55,24 +54,39 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
                 .known()
                 .look(|state| state.save_vm(vm, &disks, crate::clock::now_ms())),
         );
-        match self
-            .cluster
-            .submit(
-                None,
-                SnapshotChange::Add {
-                    name: name.to_owned(),
-                    saved,
-                },
-            )
-            .await
-        {
+        self.change_catalog(SnapshotChange::Add {
+            name: name.to_owned(),
+            saved,
+        })
+        .await
+    }
+
+    /// Does nothing until every node is upgraded.
+    pub(super) async fn change_catalog(&self, change: SnapshotChange) -> Result<()> {
+        match self.cluster.submit(None, change).await {
             Ok(_) | Err(crate::cluster::raft::AskError::TooNew) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Older versions recorded no disks with a snapshot, so this does it before they change. It must not block the change.
-    pub(crate) async fn record_older_snapshots(&self, vm: &Vm) {
+    pub(crate) async fn record_older_snapshots(&self, next: &VmSpec) {
+        let is_changed = |vm: &&Vm| {
+            vm.spec
+                .disks
+                .iter()
+                .map(|it| &it.name)
+                .ne(next.disks.iter().map(|it| &it.name))
+        };
+        let Some(vm) = &self.cluster.known().look(|state| {
+            state
+                .vms
+                .get(&next.name)
+                .filter(is_changed)
+                .map(|vm| vm.with_disks(|it| vm.has_disk(it)))
+        }) else {
+            return;
+        };
         let record = async {
             for Snapshot { name, .. } in self
                 .list_snapshots(&vm.spec.name, &Options::default())
@@ -318,7 +332,10 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             }
         }
         match missing {
-            Some(error) if !has_deleted => Err(error),
+            Some(_) if !has_deleted => Err(ApiError::not_found(format!(
+                "VM `{0}` has no snapshot `{snapshot}`; see `blixard vm snapshot list {0}`",
+                vm.spec.name
+            ))),
             _ => Ok(()),
         }
     }

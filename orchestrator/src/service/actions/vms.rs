@@ -20,7 +20,7 @@ const PORT_RELEASE_WAIT_MAX: Duration = Duration::from_millis(500);
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(600);
 const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-impl<H: Hypervisor, S> Node<H, S> {
+impl<H: Hypervisor, S: crate::storage::Storage> Node<H, S> {
     /// The number of VMs in each phase.
     pub(crate) async fn count_vms(
         &self,
@@ -172,6 +172,7 @@ impl<H: Hypervisor, S> Node<H, S> {
             )));
         }
         self.check_spec(vm).await?;
+        Box::pin(self.record_older_snapshots(spec)).await;
         self.admit(options, |state| admission::check_change(state, spec))
             .await
     }

@@ -166,9 +166,7 @@ impl Node {
             }
         };
         let next = Box::new(with_volume(&vm, &volume, disk, &update)?);
-        if next.spec.disks.len() != vm.spec.disks.len() {
-            Box::pin(self.record_older_snapshots(&vm)).await;
-        }
+        Box::pin(self.record_older_snapshots(&next.spec)).await;
         match (
             vm.definition() != *next && (vm.placement.is_some() || vm.memory.is_some()),
             update.restart,

@@ -4,6 +4,7 @@ use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::recovery::{PointRestored, Purge, RecoveryPoint, RestorePoint};
 use blixard_api::requests::Options;
 use blixard_api::storage::Backing;
+use blixard_api::volume::SnapshotAction;
 
 use crate::clock::now_ms;
 use crate::service::resources::names::{Link, Localizer};
@@ -71,14 +72,19 @@ impl Node {
         let (token, mut forked) = (format!("restore-{id}"), 0);
         let outcome: Result<Done> = Box::pin(async {
             for (disk, backing) in &forks {
-                Box::pin(self.disks.clone_in(disk, backing, &token)).await?;
+                Box::pin(self.fork_synced(disk.clone(), backing, &token)).await?;
                 forked += 1;
             }
             let memory = match memory {
                 Some((_, (_, saved))) => Some(self.restored_memory(saved.bytes, &forks).await?),
                 None => None,
             };
-            let restore = ArchiveChange::Restore { id, how, memory };
+            let restore = ArchiveChange::Restore {
+                id,
+                how,
+                memory,
+                copies: plan.copies.clone(),
+            };
             Ok(self
                 .cluster
                 .submit(options.request_id.clone(), restore)
@@ -89,6 +95,37 @@ impl Node {
             Box::pin(self.discard_forks(&forks[..forked])).await;
         }
         outcome.map(|_| restored)
+    }
+
+    /// A volume in use is forked through a temporary snapshot, for which its node syncs the guest.
+    async fn fork_synced(&self, mut disk: DiskSpec, backing: &Backing, token: &str) -> Result<()> {
+        let is_in_use = |it: &Name| {
+            self.cluster
+                .known()
+                .look(|state| state.owner(it).is_some_and(|it| it.runs_at().is_some()))
+        };
+        let Some(source) = disk
+            .from
+            .as_ref()
+            .and_then(|it| it.parse().ok())
+            .filter(is_in_use)
+        else {
+            return Ok(Box::pin(self.disks.clone_in(&disk, backing, token)).await?);
+        };
+        let (snapshot, options) = (crate::storage::automatic_snapshot(), Options::default());
+        Box::pin(self.volume_snapshots(
+            &source,
+            &SnapshotAction::Create(snapshot.clone()),
+            &options,
+        ))
+        .await?;
+        disk.from = Some(format!("{source}@{snapshot}"));
+        let forked = Box::pin(self.disks.clone_in(&disk, backing, token)).await;
+        // One that stays is pruned like any automatic snapshot.
+        Box::pin(self.volume_snapshots(&source, &SnapshotAction::Delete(snapshot), &options))
+            .await
+            .ok();
+        Ok(forked?)
     }
 
     /// The last fork is the memory image, which fits the others as they are now.

@@ -181,8 +181,10 @@ impl<H, S: Storage> Node<H, S> {
             .link(&vm.spec.name, vm.runs_at()?.1, RECONNECT_WAIT_MAX)
             .await;
         let Some(link) = link else {
-            self.warn_unfrozen(vm, std::io::Error::other(crate::guest::NO_AGENT))
-                .await;
+            if self.guests.report_missing(&vm.spec.name, vm.runs_at()?.1) {
+                self.warn_unfrozen(vm, std::io::Error::other(crate::guest::NO_AGENT))
+                    .await;
+            }
             return None;
         };
         // This shortens the freeze. Without the store, a freeze would block the guest until it times out.

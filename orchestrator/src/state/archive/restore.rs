@@ -194,7 +194,8 @@ impl State {
             ));
         }
         if self.schema >= 12 {
-            plan.surroundings.adapt(self, &mut vm, saved);
+            plan.surroundings
+                .adapt(self, &plan.namespace, &mut vm, saved);
         }
         plan.footprint = Footprint::of_vm(self, &vm, Some(&vm));
         let sources = Vec::from_iter(vm.spec.disks.iter().filter_map(DiskSpec::parent));
@@ -253,17 +254,16 @@ impl State {
     pub(super) fn restore_point(
         &mut self,
         id: u64,
-        how: &RestorePoint,
+        plan: &Restoration,
         memory: Option<&Memory>,
         at_ms: u64,
     ) -> Result<(), Refused> {
-        let plan = self.plan_restore(id, how, at_ms)?;
         self.claim(&plan.namespace, &plan.footprint.defines, at_ms)?;
         match &plan.vm {
             Some(vm) => self.reindexing(&vm.spec.name, |state| {
-                state.restore_vm(id, (&plan, vm), memory, at_ms)
+                state.restore_vm(id, (plan, vm), memory, at_ms)
             })?,
-            None => self.restore_volumes(&plan)?,
+            None => self.restore_volumes(plan)?,
         }
         // A backup stays, and the new disks are its forks.
         let mut item = self.archive.held.remove(&id);

@@ -2,10 +2,10 @@
 //!
 //! A record refers to exports, so it still finds a disk that was detached, renamed or deleted, and keeps it from being purged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::definition::VmDefinition;
-use blixard_api::model::{DiskSpec, Name};
+use blixard_api::model::{DiskSpec, Generation, Name};
 use serde::{Deserialize, Serialize};
 
 use super::surroundings::Surroundings;
@@ -26,6 +26,8 @@ pub(crate) enum SnapshotChange {
         plan: Box<SnapshotPlan>,
         memory: Option<(Box<Checkpoint>, Memory)>,
     },
+    /// Keeps the VM from starting until `Restore`, because its disks are about to be rolled back one at a time.
+    Begin { vm: Name, name: String },
     /// Redefines and starts a locked VM whose disks, and any memory, were just rolled back or forked.
     Restore {
         plan: Box<SnapshotPlan>,
@@ -40,13 +42,63 @@ pub(crate) struct SnapshotPlan {
     /// The disks to fork, each with its source's current name. The VM's other disks are rolled back.
     pub(crate) forks: Vec<(DiskSpec, Option<Assignment>)>,
     images: BTreeMap<Name, Name>,
-    surroundings: Surroundings,
+    pub(crate) surroundings: Surroundings,
+    /// For a rollback: the source export of each fork.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    copies: BTreeMap<Name, String>,
+}
+
+impl SnapshotPlan {
+    /// The forks from earlier rollbacks that this one replaces by new forks of the same volume.
+    pub(crate) fn replaced_copies(&self, vm: &Vm) -> Vec<Name> {
+        self.detached(vm)
+            .filter(|disk| {
+                self.copies
+                    .values()
+                    .any(|it| vm.guest.copies.get(*disk) == Some(it))
+            })
+            .cloned()
+            .collect()
+    }
+
+    fn detached<'a>(&self, vm: &'a Vm) -> impl Iterator<Item = &'a Name> {
+        vm.existing_disks()
+            .filter(|disk| self.vm.spec.disks.iter().all(|it| it.name != **disk))
+    }
+
+    fn note_detached(&mut self, vm: &Vm) {
+        let replaced = self.replaced_copies(vm);
+        for disk in Vec::from_iter(self.detached(vm)) {
+            let fate = match replaced.contains(disk) {
+                true => "is a copy from an earlier rollback, and is deleted",
+                false => "is not in the snapshot, and stays as a detached volume",
+            };
+            self.surroundings
+                .notes
+                .push(format!("disk `{}` {fate}", disk.local()));
+        }
+    }
+
+    /// Only an admin can share a host directory, so a snapshot must not bring one back.
+    fn limit_host_shares(&mut self, now: &Vm) {
+        self.vm.settings.shares.retain(|it| {
+            let is_allowed = it.volume().is_some() || now.guest.settings.shares.contains(it);
+            self.surroundings.notes.extend((!is_allowed).then(|| {
+                format!(
+                    "the host directory at {} is no longer shared in the same way, and is left out",
+                    it.target
+                )
+            }));
+            is_allowed
+        });
+    }
 }
 
 impl SnapshotChange {
     pub(in crate::state) fn vm(&self) -> &Name {
         match self {
             Self::Add { saved, .. } => &saved.name,
+            Self::Begin { vm, .. } => vm,
             Self::Fork { plan, .. } | Self::Restore { plan, .. } => &plan.vm.spec.name,
         }
     }
@@ -86,6 +138,27 @@ impl Archive {
         self.all_snapshots().any(|it| it.1.has_export(export))
     }
 
+    /// The namespace's purged volumes that stay in the store for its snapshots.
+    pub(in crate::state) fn kept_for_snapshots(&self, namespace: &Name) -> Vec<&SavedDisk> {
+        let snapshots = self
+            .snapshots
+            .values()
+            .flat_map(BTreeMap::values)
+            .filter(|it| it.namespace.as_ref() == Some(namespace));
+        let exports = BTreeSet::from_iter(snapshots.flat_map(|it| &it.disks).map(|it| &it.export));
+        if exports.is_empty() {
+            return Vec::new();
+        }
+        let purged = self
+            .held
+            .values()
+            .filter(|it| matches!(it.retention, Retention::Backups | Retention::Expired { .. }));
+        purged
+            .flat_map(|it| &it.saved.disks)
+            .filter(|it| exports.contains(&it.export))
+            .collect()
+    }
+
     /// The item that has the export.
     pub(crate) fn holder_of(&self, export: &Name) -> Option<u64> {
         self.held
@@ -117,9 +190,16 @@ impl Archive {
     /// Has the purge look again at the deleted disks that these snapshots kept.
     pub(super) fn release_disks_of(&mut self, snapshots: impl Iterator<Item = Saved>) {
         for disk in snapshots.flat_map(|it| it.disks) {
-            for held in self.held.values_mut() {
-                if held.retention == Retention::Backups && held.saved.has_export(&disk.export) {
-                    held.retention = EXPIRED;
+            for held in self
+                .held
+                .values_mut()
+                .filter(|it| it.saved.has_export(&disk.export))
+            {
+                match held.retention {
+                    Retention::Backups => held.retention = EXPIRED,
+                    // This fails a purge in progress, which may have decided to keep the disk.
+                    Retention::Expired { .. } => held.generation = Generation(0),
+                    Retention::Trash { .. } | Retention::Salvage => {}
                 }
             }
         }
@@ -195,6 +275,7 @@ impl State {
             forks: Vec::new(),
             images: BTreeMap::new(),
             surroundings: Surroundings::default(),
+            copies: BTreeMap::new(),
         });
         for (index, (disk, old)) in plan.vm.spec.disks.iter_mut().zip(disks).enumerate() {
             let now = self.disk_of(old);
@@ -209,29 +290,18 @@ impl State {
                 // A volume that has left the VM may hold someone else's work by now, so it is never rolled back.
                 if fork.is_none() {
                     disk.name = self
-                        .free_disk_name(key, &old.name, |it| {
-                            plan.forks.iter().any(|fork| fork.0.name == *it)
-                        })
+                        .free_disk_name(key, &old.name, |it| plan.copies.contains_key(it))
                         .map_err(refuse)?;
                     disk.from = None;
+                    plan.copies
+                        .insert(disk.name.clone(), old.export.to_string());
                     plan.surroundings.notes.push(format!(
                         "disk `{}` is no longer attached, so the VM gets its snapshot as `{}`",
                         old.name.local(),
                         disk.name.local()
                     ));
                 }
-                let assignment = self.save_disk(&now, 0.0).assignment.map(|it| Assignment {
-                    leftover: None,
-                    ..it
-                });
-                plan.forks.push((
-                    DiskSpec {
-                        from: Some(format!("{now}@{name}")),
-                        size_gb: old.size_gb,
-                        ..disk.clone()
-                    },
-                    assignment,
-                ));
+                plan.forks.push(self.fork_of(old, name, disk));
             }
             let image = self
                 .restored_image(
@@ -242,16 +312,40 @@ impl State {
             plan.images.extend(image.map(|it| (disk.name.clone(), it)));
         }
         plan.vm.follow_renamed_disks(&vm.spec);
-        plan.surroundings.adapt(self, &mut plan.vm, record);
+        plan.surroundings
+            .adapt(self, &self.home(Kind::Vm, key), &mut plan.vm, record);
+        plan.limit_host_shares(source);
+        if fork.is_none() {
+            plan.note_detached(source);
+        }
         self.check_visible(&plan.vm, key).map(|()| plan)
     }
 
-    /// Another namespace may have the name of the network or of a secret by now.
+    fn fork_of(
+        &self,
+        source: &SavedDisk,
+        snapshot: &str,
+        disk: &DiskSpec,
+    ) -> (DiskSpec, Option<Assignment>) {
+        let now = self.disk_of(source);
+        let fork = DiskSpec {
+            from: Some(format!("{now}@{snapshot}")),
+            size_gb: source.size_gb,
+            ..disk.clone()
+        };
+        (
+            fork,
+            self.save_disk(&now, 0.0).assignment.map(|it| Assignment {
+                leftover: None,
+                ..it
+            }),
+        )
+    }
+
+    /// Another namespace may have the name of the network by now.
     fn check_visible(&self, vm: &VmDefinition, source: &Name) -> Result<(), Refused> {
         let mut footprint = Footprint::of_vm(self, vm, Some(vm));
-        footprint
-            .uses
-            .retain(|it| matches!(it.0, Kind::Network | Kind::Secret));
+        footprint.uses.retain(|it| it.0 == Kind::Network);
         Ok(footprint.check(self, &self.home(Kind::Vm, source), self.latest_ms)?)
     }
 
@@ -292,6 +386,16 @@ impl State {
                     .entry(key.clone())
                     .or_default()
                     .insert(name.clone(), (**saved).clone());
+                Ok(())
+            }
+            SnapshotChange::Begin { name, .. } => {
+                let vm = self
+                    .vms
+                    .get(key)
+                    .filter(|it| it.placement.is_none())
+                    .ok_or_else(|| Refused::Stale(key.clone()))?;
+                let revision = vm.guest.rollback.as_ref().map_or(vm.changed, |it| it.1);
+                self.vm(key)?.guest.rollback = Some((name.clone(), revision));
                 Ok(())
             }
             SnapshotChange::Fork { plan, memory } => {
@@ -369,12 +473,15 @@ impl State {
                 false => _ = vm.created.insert(fork.name.clone()),
             }
         }
-        self.vm(&plan.vm.spec.name)?.images.clone_from(&plan.images);
+        let vm = self.vm(&plan.vm.spec.name)?;
+        vm.images.clone_from(&plan.images);
+        vm.guest.copies.extend(plan.copies.clone());
+        vm.guest.rollback = None;
         Ok(())
     }
 }
 
-/// Takes from the snapshot what the guest has seen. Ports, labels, placement and the egress policy stay as they are now.
+/// Takes from the snapshot what the guest has seen. Ports, labels, placement and policies stay as they are now.
 fn definition(
     then: &VmDefinition,
     now: &Vm,
@@ -388,6 +495,14 @@ fn definition(
         .udp_ports
         .clone_from(&now.guest.settings.udp_ports);
     vm.settings.egress.clone_from(&now.guest.settings.egress);
+    vm.spec.on_partition = spec.on_partition;
+    vm.settings.failover = now.guest.settings.failover;
+    vm.settings.storage_class = now.guest.settings.storage_class;
+    vm.settings.bandwidth_mbit = now
+        .guest
+        .settings
+        .bandwidth_mbit
+        .filter(|_| vm.settings.network.is_some());
     match fork {
         Some(fork) => {
             vm.settings.hostname = None;

@@ -21,7 +21,16 @@ pub(crate) struct Surroundings {
 }
 
 impl Surroundings {
-    pub(super) fn adapt(&mut self, state: &State, vm: &mut VmDefinition, saved: &SavedVm) {
+    pub(super) fn adapt(
+        &mut self,
+        state: &State,
+        namespace: &Name,
+        vm: &mut VmDefinition,
+        saved: &SavedVm,
+    ) {
+        // Another namespace may have the name by now.
+        let exists =
+            |kind, key: &Name| state.exists(kind, key) && state.is_visible(namespace, kind, key);
         let (VmDefinition { spec, settings }, notes) = (vm, &mut self.notes);
         let mut keep = |is_usable: bool, what: String| {
             notes.extend((!is_usable).then(|| format!("{what}, and is left out")));
@@ -29,13 +38,13 @@ impl Surroundings {
         };
         settings.secrets.retain(|_, it| {
             keep(
-                state.exists(Kind::Secret, it),
+                exists(Kind::Secret, it),
                 format!("secret `{}` no longer exists", it.local()),
             )
         });
         settings.shares.retain(|it| {
             keep(
-                it.volume().is_none_or(|it| state.exists(Kind::Volume, &it)),
+                it.volume().is_none_or(|it| exists(Kind::Volume, &it)),
                 format!("the volume shared at {} no longer exists", it.target),
             )
         });

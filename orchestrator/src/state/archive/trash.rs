@@ -251,12 +251,18 @@ impl State {
         with_backups: bool,
         at_ms: u64,
     ) -> Result<(), Refused> {
+        let snapshots = self
+            .archive
+            .held
+            .get_mut(&id)
+            .map(|it| std::mem::take(&mut it.snapshots));
+        self.archive
+            .release_disks_of(snapshots.unwrap_or_default().into_values());
         let held = self.claim_item(id, at_ms)?;
         if held.retention != (Retention::Expired { with_backups: true }) {
             held.retention = Retention::Expired { with_backups };
         }
-        let snapshots = std::mem::take(&mut held.snapshots);
-        self.archive.release_disks_of(snapshots.into_values());
+
         if with_backups {
             for memory in self.archive.memory_items(id) {
                 self.claim_item(memory, at_ms)?.retention = Retention::Expired { with_backups };

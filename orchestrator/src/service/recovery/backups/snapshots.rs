@@ -92,6 +92,9 @@ impl Node {
     pub(crate) async fn back_up_local_vm(&self, request: &VmBackup) -> Result<u64> {
         let vm = Box::new(self.find_vm(&request.vm).await?);
         self.check_not_failing_over(&vm)?;
+        if let Some(why) = vm.unfinished_rollback() {
+            return Err(ApiError::conflict(why));
+        }
         let disks = vm.spec.disks.iter().map(|it| it.name.clone());
         let disks = Vec::from_iter(disks.filter(|it| vm.made.contains(it)));
         match disks.first().filter(|_| vm.placement.is_none()) {
@@ -179,7 +182,16 @@ impl Node {
             }
             self.make_room_for_backup(disk, snapshot).await?;
         }
-        Box::pin(self.snapshot_together(vm, disks, snapshot)).await?;
+        if let Err(error) = Box::pin(self.snapshot_together(vm, disks, snapshot)).await {
+            // A group's root has a size limit. This makes room for the next attempt.
+            for disk in disks
+                .iter()
+                .filter(|_| error.message.contains("delete snapshots of"))
+            {
+                self.prune_automatic(disk, 0, 1, snapshot).await?;
+            }
+            return Err(error);
+        }
         let saved = Box::new(
             self.read(|state| state.save_vm(vm, disks, now_ms()))
                 .await?,
