@@ -6,20 +6,21 @@
 CHECKS=(power_cut store_outage lossless manual)
 [[ ${1:-} != short ]] || CHECKS=(power_cut lossless)
 start_cluster 3
-blixard vm create db --image base --memory 128
+blixard vm create db --image base --memory 128 --disk data:16M:/data
 eventually write_records db 1 1
+guest db 'echo 1 >/data/last; sync'
 LAST=1
 
 # Flushes ten more records, which stay on the VM's node while the store is cut.
 write_more() {
     write_records db $((LAST + 1)) $((LAST + 10))
     LAST=$((LAST + 10))
+    guest db "echo $LAST >/data/last; sync"
 }
 
 set_policy() {
-    printf 'vm = [{ name = "db", image = "base", memory_mb = 128, failover = "%s" }]\n' "$1" >db.toml
     blixard vm stop db
-    blixard apply -f db.toml
+    blixard vm update db --failover "$1"
     blixard vm start db
     eventually has_records db "$LAST"
 }
@@ -71,6 +72,8 @@ check_lossless() {
     refuses 'may exist only on' blixard vm failover db
     blixard vm failover db --accept-loss
     eventually has_records db "$published"
+    prints "$published" guest db 'cat /data/last'
+    is_group db db data
     refuses "still on n$node" blixard salvage restore db
 
     step 'the old node returns, and its writes boot as a VM'
@@ -82,6 +85,7 @@ check_lossless() {
     shows 'blixard salvage restore db' blixard doctor
     eventually blixard salvage restore db --boot
     eventually has_records db-salvage "$LAST"
+    prints "$LAST" guest db-salvage 'cat /data/last'
     prints null field db salvage
     blixard vm delete db-salvage --purge
     LAST=$published

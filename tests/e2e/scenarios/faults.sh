@@ -67,3 +67,12 @@ shows() {
 glidefs_of() {
     GLIDEFS_API="http://$(jq -r .address "n$1/guard.json")" GLIDEFS_API_TOKEN=$(jq -r .token "n$1/guard.json") on "$1" glidefs "${@:2}"
 }
+
+# is_group VM DISK...: exactly these disks form one GlideFS group on the VM's node.
+is_group() {
+    json_matches "any(.state == \"formed\" and (.members | map(.name) | sort) == (\"${*:2}\" | split(\" \") | sort))" \
+        glidefs_of "$(home "$1")" group list --json
+}
+
+# write_unsynced VM FILE TEXT: the text stays in the guest's page cache until something syncs it.
+write_unsynced() { guest "$1" "echo 0 >/proc/sys/vm/dirty_writeback_centisecs; rm -f $2; echo $3 >$2"; }

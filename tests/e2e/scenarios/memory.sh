@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# Suspends, checkpoints and forks a guest that checksums its memory. `long` runs 50 cycles and 100 forks. STEPS
-# selects among the checks.
+# Suspends, checkpoints and forks a guest that checksums its memory. `long` runs 50 cycles and 100 forks. `faults`
+# stalls the hypervisor and makes resumes fail. STEPS selects among the checks.
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
 PATIENCE=60 CYCLES=3 FORKS=3
 [[ ${1:-} != long ]] || CYCLES=50 FORKS=100
+CHECKS=(lazy cycles broken_node migration forks checkpoints balloon reboot)
+[[ ${1:-} != faults ]] || CHECKS=(broken_cluster long_outage stalls)
 
 # store_mib sent|received: the total of all nodes.
 store_mib() {
@@ -31,6 +33,15 @@ resume_on() {
 next_node() { echo $(($(home a) % 3 + 1)); }
 
 setup() {
+    # QEMU cannot start a VM on node N while the file nN.broken exists.
+    install /dev/stdin qemu <<END
+#!/bin/sh
+for node in n1 n2 n3; do
+    case "\$PWD/ \$*" in *$WORK/\$node/*) [ ! -e $WORK/\$node.broken ] || { echo 'a library is missing' >&2; exit 127; } ;; esac
+done
+exec qemu-system-x86_64 "\$@"
+END
+    NODE_CONFIG+=$'\n'"qemu.program = \"$WORK/qemu\""
     start_cluster 3
     blixard network create app
     blixard vm create a --image base --memory 256M --network app
@@ -77,6 +88,67 @@ check_cycles() {
         eventually is_intact a
         eventually is_healthy
     done
+}
+
+check_broken_node() {
+    local node other
+    node=$(home a)
+    blixard vm suspend a
+    touch "n$node.broken"
+    for other in $(others "$node"); do blixard cluster drain "n$other" >/dev/null; done
+    blixard vm resume a --no-wait
+    eventually shows 'saved memory is kept' blixard describe a
+    for other in $(others "$node"); do blixard cluster drain "n$other" --undo >/dev/null; done
+    eventually is_intact a
+    differs "$node" home a
+    rm "n$node.broken"
+}
+
+check_broken_cluster() {
+    blixard vm suspend a
+    touch n{1,2,3}.broken
+    blixard vm resume a --no-wait
+    eventually shows 'a library is missing' field a why
+    # Longer than all retries of one load.
+    sleep 40
+    eventually shows 'saved memory is kept' field a why
+    rm n{1,2,3}.broken
+    PATIENCE=180 eventually is_intact a
+}
+
+check_long_outage() {
+    blixard vm suspend a
+    s3_set outage=1
+    blixard vm resume a --no-wait
+    sleep 45
+    s3_set outage=0
+    PATIENCE=180 eventually is_intact a
+    eventually is_healthy
+}
+
+# while_stalled COMMAND...: the command must succeed, although the VM's QEMU gets no CPU for its first 40 s.
+while_stalled() {
+    local qemu
+    step "stalled: $*"
+    qemu=$(cat "n$(home a)"/vms/a.*/pid)
+    kill -STOP "$qemu"
+    "$@" &
+    sleep 40
+    kill -CONT "$qemu"
+    wait $!
+}
+
+check_stalls() {
+    while_stalled blixard vm suspend a
+    blixard vm resume a
+    is_intact a
+    while_stalled blixard vm snapshot create a stalled --with-memory
+    while_stalled blixard vm fork a live --with-memory
+    blixard vm fork a saved --snapshot stalled --with-memory
+    local vm
+    for vm in a live saved; do is_intact "$vm"; done
+    for vm in live saved; do blixard vm delete "$vm" --purge; done
+    blixard vm snapshot delete a stalled
 }
 
 check_migration() {
@@ -170,4 +242,4 @@ check_reboot() {
 }
 
 setup
-run_steps lazy cycles migration forks checkpoints balloon reboot
+run_steps "${CHECKS[@]}"

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs hypervisors.sh with these arguments under nested KVM. The image is built outside, where that takes seconds.
+# Runs hypervisors.sh with these arguments under nested KVM, or ksm.sh for the argument `ksm`.
+# The image is built outside, where that takes seconds.
 set -euo pipefail
 repository="$(dirname "$0")/../../.." kernel="${BIN:?set BIN to the directory with the programs}/../guest-kernel"
 BASE_IMAGE="$(mktemp -d)"
@@ -7,8 +8,9 @@ export BASE_IMAGE
 trap 'rm -rf "$BASE_IMAGE"' EXIT
 # In real time, a migration saturates the emulated CPU for longer than a lease lasts.
 export NESTED_SLOWDOWN=${NESTED_SLOWDOWN:-3}
-flavor=base
+flavor=base scenario=hypervisors
+[[ $* != ksm ]] || scenario=ksm
 [[ $* != functions ]] || flavor=provided
 bash "$repository/manifest/src/image/base/build.sh" "$kernel/vmlinuz" "$kernel/modules" "$BIN/blixard-guest" "$BASE_IMAGE" "$flavor"
 qemu-img convert -O qcow2 "$BASE_IMAGE/disk" "$BASE_IMAGE/disk.qcow2"
-"$repository/scripts/nested-kvm" bash "$repository/tests/e2e/scenarios/hypervisors.sh" "$@"
+"$repository/scripts/nested-kvm" bash "$repository/tests/e2e/scenarios/$scenario.sh" "$@"

@@ -3,12 +3,16 @@
 # records each acknowledged commit. STEPS selects among:
 #   replicated   ROUNDS failovers (default 20) lose no commit; in every third, one of three OSDs dies under load
 #   local        the control: the `glidefs` class loses commits within three failovers
+# The argument `wal` needs no Ceph. With the WAL on a second `glidefs` disk, the database is consistent after each of ROUNDS
+# failovers (default 10).
 # shellcheck source=tests/e2e/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
 # shellcheck source=tests/e2e/scenarios/ceph.sh
 . "$SCENARIOS/ceph.sh"
 # shellcheck source=tests/e2e/scenarios/oci.sh
 . "$SCENARIOS/oci.sh"
+CHECKS=(replicated local)
+[[ ${1:-} != wal ]] || CHECKS=(wal) ROUNDS=${ROUNDS:-10}
 ROUNDS=${ROUNDS:-20} PATIENCE=${PATIENCE:-600}
 NODE_CONFIG='raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 3000 }'
 POSTGRES=$(dirname "$(printf '%s\n' /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)")
@@ -16,9 +20,9 @@ export LC_ALL=C PGUSER=postgres PGHOST=192.0.2.1 PGPORT=5432 PGCONNECT_TIMEOUT=1
 
 setup() {
     build_image
-    start_ceph 3
+    [[ ${CHECKS[0]} == wal ]] || start_ceph 3
     start_cluster 3
-    connect_ceph --user admin
+    [[ ${CHECKS[0]} == wal ]] || connect_ceph --user admin
     blixard image import postgres oci-archive:postgres.tar
 }
 
@@ -28,7 +32,7 @@ build_image() {
     add_programs "$POSTGRES/postgres"
     mkdir -p "rootfs$POSTGRES" "rootfs$version/lib"
     mv rootfs/bin/postgres "rootfs$POSTGRES"
-    cp -r --parents "${version/lib/share}/timezonesets" rootfs
+    cp -r --parents "${version/lib/share}/timezonesets" "${version/lib/share}"/extension/amcheck* "$version/lib/amcheck.so" rootfs
     install -d -o nobody /run/data
     env -C / setpriv --reuid nobody "$POSTGRES/initdb" --no-sync --auth trust --username postgres --wal-segsize 1 \
         --data-checksums /run/data >/dev/null
@@ -72,11 +76,45 @@ check_local() {
     delete_database
 }
 
-# create_database CLASS
+check_wal() {
+    local round load transfers=0
+    # The agent copies the directory's files to the new volume.
+    create_database glidefs --disk wal:1G:/data/pg_wal
+    guest "$vm" 'grep "^/dev/vd. /data/pg_wal " /proc/mounts'
+    sql -c 'CREATE EXTENSION amcheck' -c 'CREATE TABLE accounts (id int PRIMARY KEY, balance int)' -c 'CREATE INDEX ON accounts (balance)' \
+        -c 'INSERT INTO accounts SELECT generate_series(0, 4999), 0' -c 'CREATE TABLE transfers (id serial PRIMARY KEY)'
+    blixard vm snapshot create "$vm" filled
+    for ((round = 1; round <= ROUNDS; round++)); do
+        print_transfers >transfers.sql
+        PGHOST=192.0.2.$(field "$vm" 'node[1:]') sql -f transfers.sql 2>transfers.log &
+        load=$!
+        # Long enough for GlideFS to publish in the middle of the load.
+        sleep $((10 + RANDOM % 5))
+        kill -0 "$load" || fail "the transfers stopped early: $(<transfers.log)"
+        fail_over "$round" ''
+        wait "$load" || true
+        "$POSTGRES/pg_amcheck" --heapallindexed --parent-check postgres
+        prints '5000|0|t' sql -c 'SELECT count(*), sum(balance), sum(greatest(balance, 0)) = (SELECT count(*) FROM transfers) FROM accounts'
+        transfers=$(sql -c 'SELECT count(*) FROM transfers')
+        step "consistent, with $transfers transfers"
+    done
+    ((transfers > 0)) || fail 'no transfer was published, so this test cannot detect torn disks'
+}
+
+# Each transfer goes from an even to an odd account. The checkpoints keep the data disk as busy as the WAL.
+print_transfers() {
+    seq 50000 | awk '{
+        print "BEGIN; UPDATE accounts SET balance = balance - 1 WHERE id = " $1 * 74 % 5000 ";"
+        print "UPDATE accounts SET balance = balance + 1 WHERE id = " $1 * 202 % 5000 + 1 ";"
+        print "INSERT INTO transfers DEFAULT VALUES; COMMIT;" ($1 % 20 ? "" : " CHECKPOINT;")
+    }'
+}
+
+# create_database CLASS [OPTION...]
 create_database() {
     vm=$1
     : >acknowledged
-    blixard vm create "$vm" --image postgres --memory 256 --disk "$vm:1G" --storage-class "$1" --port 5432:5432
+    blixard vm create "$vm" --image postgres --memory 256 --disk "$vm:1G" --storage-class "$1" --port 5432:5432 "${@:2}"
     eventually sql -c 'CREATE TABLE IF NOT EXISTS commits (id bigint PRIMARY KEY)'
     # A snapshot publishes the empty table, so that the control loses only rows.
     blixard volume snapshot create "$vm" empty
@@ -124,4 +162,4 @@ await_commits() { eventually awk -v wanted=$(($(wc -l <acknowledged) + 100)) 'EN
 sql() { timeout "$PATIENCE" "$POSTGRES/psql" -XqAt -v ON_ERROR_STOP=1 "$@"; }
 
 setup
-run_steps replicated local
+run_steps "${CHECKS[@]}"

@@ -93,6 +93,10 @@ def call(name, method, *arguments):
     assert getattr(Sandbox, method)(name, *map(json.loads, arguments)) is not False
 
 
+def is_paused(name):
+    equal(Sandbox.get_info(name).state.value, "paused")
+
+
 def commands(name):
     box = connect(name)
     box.files.write("/home/user/a.py", "print(6 * 7)")

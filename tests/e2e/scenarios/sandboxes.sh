@@ -10,7 +10,7 @@ unset "${!E2B_@}"
 export PIP_NO_INDEX=1 PIP_FIND_LINKS="$BIN/../wheels"
 PLAIN_HTTP='{ listen = "0.0.0.0:3000" }'
 NODE_CONFIG+=$'\n'"api.sandboxes = $PLAIN_HTTP"
-PATIENCE=60 NODES=2 CHECKS=(commands files port detach access egress lifecycle expiry npm)
+PATIENCE=60 NODES=2 CHECKS=(commands files port detach access egress lifecycle expiry full_cluster npm)
 if [[ ${1:-} == long ]]; then
     NODES=3
     CHECKS+=(auto_pause templates image_build registry interpreter websocket tls migration restart vm_egress function_egress quota leader_change node_loss)
@@ -185,6 +185,29 @@ check_expiry() {
     sdk call "$box" set_timeout 1
     eventually prints '' traces "$box"
     refuses NotFound sdk call "$box" get_info
+}
+
+check_full_cluster() {
+    local started
+    sdk leave_state "$BOX"
+    sdk call "$BOX" pause
+    fill_cluster
+    started=$SECONDS
+    refuses 'the cluster is full' sdk connect "$BOX"
+    refuses 'the cluster is full' sdk create
+    ((SECONDS - started < 30)) || fail "two refusals took $((SECONDS - started)) s"
+    sdk is_paused "$BOX"
+    prints suspended field "$BOX" wanted
+    blixard cluster settings --vcpus-per-cpu 50 >/dev/null
+    sdk verify_state "$BOX"
+    seq -f filler-%g $NODES | xargs -n1 -P0 blixard vm delete --purge
+}
+
+# Reserves every CPU of every node.
+fill_cluster() {
+    import_halt_image
+    seq -f filler-%g $NODES | xargs -n1 -P0 blixard vm create --image halt --memory 32 --cpus "$(nproc)" --label is=filler --apart is=filler
+    blixard cluster settings --vcpus-per-cpu 1 >/dev/null
 }
 
 check_leader_change() {

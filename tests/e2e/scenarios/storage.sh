@@ -7,7 +7,7 @@
 . "$(dirname "$0")/cluster.sh"
 # shellcheck source=tests/e2e/scenarios/ceph.sh
 . "$SCENARIOS/ceph.sh"
-NODES=3 CHECKS=(pools volumes moves image boot snapshots migration cephfs bucket teams keys failover status)
+NODES=3 CHECKS=(pools volumes moves image boot mixed_classes snapshots migration cephfs bucket teams keys failover status)
 [[ ${1:-} != short ]] || NODES=1 CHECKS=(boot cephfs bucket keys)
 NODE_CONFIG='raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 3000 }'
 S3=http://192.0.2.254:7480
@@ -105,7 +105,7 @@ check_image() {
     blixard volume create written --class rbd --size 16M
     rbd_io blixard-rbd/written 'write -P 7 8M 4k'
     blixard volume attach written copy --mount /written --restart
-    lacks /written guest copy 'cat /proc/mounts'
+    refuses 'Read-only file system' guest copy 'touch /written/file'
     remove_vm copy
     rbd_io blixard-rbd/written 'read -P 0 0 1M'
     for volume in cloned large written; do blixard volume delete "$volume" --purge; done
@@ -117,6 +117,20 @@ check_boot() {
     write_disks booted
     prints booted read_rbd data
     [[ $(ceph_admin rados -p blixard-journal ls) ]] || fail 'the replicated disk has no journal'
+}
+
+# A `glidefs` disk can lose flushed writes with its node, and the other classes cannot.
+check_mixed_classes() {
+    local warning='disk `lagging` (class glidefs) can be older than disk `current` (class rbd)'
+    blixard volume create current --class rbd --size 16M
+    blixard vm create mixed --memory 32 --disk lagging:16M --disk current:16M 2>&1 | grep -F "$warning"
+    field mixed 'warnings[]' | grep -F "$warning"
+    { blixard doctor || true; } | grep -w disks | grep -F "$warning"
+    blixard vm stop mixed --now
+    blixard volume detach current
+    prints 0 field mixed 'warnings | length'
+    blixard vm delete mixed --purge
+    blixard volume delete current --purge
 }
 
 # QEMU holds the image's lock, so it performs these operations with the VM's restricted key.

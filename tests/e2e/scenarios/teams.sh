@@ -71,6 +71,29 @@ check_generic() {
     prints site names shop get services
 }
 
+check_repeated_delete() {
+    local kind
+    echo 'vm = [{ name = "twin", disks = [{ name = "twin-root" }], place.on.id = "none" }]' >twin.toml
+    blixard apply -f twin.toml --no-wait
+    shop apply -f twin.toml --no-wait
+    blixard volume create twin --size 16M
+    shop volume create twin --size 16M
+    shows 'in namespace `default`' blixard vm delete twin --purge --yes
+    blixard volume delete twin --purge --yes
+    prints 404 curl -s -o /dev/null -w '%{http_code}' --unix-socket "$BLIXARD_SOCKET" http://localhost/v1/vms/twin
+    for kind in vm volume; do
+        refuses 'add --namespace shop' blixard "$kind" delete twin --yes
+        shop describe "$kind" twin >/dev/null
+        blixard --namespace shop "$kind" delete twin --purge --yes
+    done
+
+    step 'a name that only one team has used needs no namespace'
+    shop volume create single --size 16M
+    shows 'in namespace `shop`' blixard volume delete single --yes
+    blixard --namespace shop trash purge single
+    prints web names shop get volumes
+}
+
 check_moves() {
     local booted node
     booted=$(boot_id shop__web) node=$(home shop__web)
@@ -154,4 +177,4 @@ check_revocation() {
 }
 
 setup
-run_steps names conflicts generic moves update restores quota tailnet revocation
+run_steps names conflicts generic repeated_delete moves update restores quota tailnet revocation

@@ -6,12 +6,14 @@ PATIENCE=90
 NEVER='0 0 29 2 *'
 start_cluster 1
 blixard volume create data --size 16M
-blixard vm create db --image base --memory 128 --disk data --label app=db
+blixard image import app builtin:base
+blixard vm create db --image app --memory 128 --disk data --label app=db
 eventually write_records db 1 3
 
 names() { blixard --json "$@" | jq -r 'map(.name) | join(" ")'; }
 
 check_trash() {
+    write_unsynced db /note recent
     blixard vm delete db
     prints db names trash list
     blixard vm create db --disk db:0.01 --memory 32
@@ -19,6 +21,7 @@ check_trash() {
     blixard vm delete db --purge
     blixard trash restore db
     eventually has_records db 3
+    prints recent guest db 'cat /note'
     prints '' names trash list
 
     blixard volume create scratch --size 16M
@@ -35,6 +38,20 @@ check_trash() {
     blixard cluster settings --trash 1s
     eventually prints '' names trash list
     blixard cluster settings --trash 1d
+}
+
+check_snapshots() {
+    blixard vm create small --disk small:16M --memory 32
+    blixard vm stop small --now
+    blixard vm snapshot create small one
+    blixard volume create extra --size 16M
+    blixard volume attach extra small
+    prints one names vm snapshot list small
+    blixard vm fork small earlier --snapshot one
+    prints 1 field earlier 'spec.disks | length'
+    blixard vm delete earlier --purge
+    blixard vm delete small --purge
+    blixard volume delete extra --purge
 }
 
 check_policy() {
@@ -57,6 +74,9 @@ check_backup() {
     blixard vm delete db --purge
     blixard backup run nightly
     prints 'db db' names backup show db
+    # The backups keep the image's kernel.
+    blixard image delete app:1
+    prints '' names image list
 
     blixard backup restore db --as copy
     eventually has_records copy 6
@@ -84,4 +104,4 @@ check_drill() {
     eventually has_records db 3
 }
 
-run_steps trash policy backup drill
+run_steps trash snapshots policy backup drill

@@ -239,6 +239,13 @@ fn alioth_passes_the_conformance_suite_under_nested_kvm() -> Result<()> {
     run("nested", &["alioth"])
 }
 
+#[tier(full, hosts)]
+#[requires(cluster)]
+#[test]
+fn forks_keep_their_memory_under_ksm() -> Result<()> {
+    run("nested", &["ksm"])
+}
+
 #[tier(standard)]
 #[requires(cluster, "ceph-osd")]
 #[test]
@@ -272,6 +279,13 @@ fn a_volume_is_mirrored_to_a_second_site() -> Result<()> {
 #[test]
 fn postgres_loses_no_commit_with_its_node() -> Result<()> {
     run("postgres-failover", &[])
+}
+
+#[tier(full, faults)]
+#[requires(cluster, "pg_ctlcluster", "umoci", "skopeo")]
+#[test]
+fn postgres_with_a_wal_disk_survives_ten_node_losses() -> Result<()> {
+    run("postgres-failover", &["wal"])
 }
 
 #[tier(standard)]
@@ -365,6 +379,34 @@ fn deleted_vms_return_from_the_trash_and_from_backups() -> Result<()> {
     run("undo", &[])
 }
 
+#[tier(standard)]
+#[requires(cluster, "mkfs.btrfs")]
+#[test]
+fn a_failed_mount_is_reported_and_no_data_is_formatted() -> Result<()> {
+    run("mounts", &[])
+}
+
+#[tier(full, faults)]
+#[requires(cluster)]
+#[test]
+fn all_disks_of_a_vm_come_from_one_instant() -> Result<()> {
+    run("disk-groups", &[])
+}
+
+#[tier(full, faults)]
+#[requires(cluster)]
+#[test]
+fn recovery_points_outlive_disks_images_and_networks() -> Result<()> {
+    run("recovery-points", &[])
+}
+
+#[tier(full, faults)]
+#[requires(cluster)]
+#[test]
+fn every_recovery_point_restores_after_random_changes() -> Result<()> {
+    run("random-recovery", &["28", "1", "2", "3"])
+}
+
 #[tier(full, faults)]
 #[requires(cluster, loop_device)]
 #[test]
@@ -393,6 +435,13 @@ fn two_teams_use_the_same_names() -> Result<()> {
     run("teams", &[])
 }
 
+#[tier(full, functions)]
+#[requires(cluster)]
+#[test]
+fn earlier_function_versions_respect_the_memory_quota() -> Result<()> {
+    run("function-quota", &[])
+}
+
 #[tier(standard)]
 #[requires(cluster, "socat")]
 #[test]
@@ -405,6 +454,13 @@ fn memory_is_saved_by_pages_and_forks_share_it() -> Result<()> {
 #[test]
 fn memory_survives_fifty_suspends_and_a_hundred_forks() -> Result<()> {
     run("memory", &["long"])
+}
+
+#[tier(full, memory)]
+#[requires(cluster, "socat")]
+#[test]
+fn memory_survives_stalls_and_failed_resumes() -> Result<()> {
+    run("memory", &["faults"])
 }
 
 #[tier(standard)]
