@@ -534,7 +534,7 @@ pub(crate) async fn describe(context: &Context, name: &Name) -> Ended {
             &toml::to_string_pretty(&vm.value)
                 .map_err(|error| Failure::refused(format!("{error}; use --json")))?,
         );
-        events::list(context, Some(name)).await?;
+        events::list(&context.within(vm.value.namespace.clone()), Some(name)).await?;
     }
     vm.finish()
 }

@@ -19,8 +19,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         generation: Generation,
     ) -> Result<Cuts, StepError> {
         let opened = match Box::pin(self.open_each(vm, generation)).await {
-            Err(error)
-                if error.is_unfit()
+            Err(StepError::Disk(error))
+                if grouping::may_be_contended(&error)
                     && vm.made != vm.spec.disks.iter().map(|it| it.name.clone()).collect() =>
             {
                 grouping::back_off(generation, 1).await;

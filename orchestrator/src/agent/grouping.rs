@@ -80,7 +80,7 @@ async fn form(
                     "this node's GlideFS is too old; upgrade it".to_owned(),
                 ));
             }
-            Err(error) if error.is_final && attempt + 1 < ATTEMPTS_MAX => {
+            Err(error) if may_be_contended(&error) && attempt + 1 < ATTEMPTS_MAX => {
                 back_off(generation, attempt).await;
             }
             Err(error) => return Err(error),
@@ -91,6 +91,11 @@ async fn form(
         why: "its group keeps changing".to_owned(),
         is_final: false,
     })
+}
+
+/// GlideFS reports a disk that another node takes during a request as unavailable.
+pub(super) fn may_be_contended(error: &DiskError) -> bool {
+    error.is_final || error.why.contains("is fenced")
 }
 
 /// A disk that has left a stopped VM stays in its group until either side starts. If both do, they take the group from each

@@ -143,10 +143,12 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
     let Some(placement) = vm.placement else {
         let is_stuck = vm.needs_a_node() && crate::scheduler::choose(state, vm).is_none();
         return is_stuck.then(|| {
-            format!(
-                "no node can take the VM; see `blixard plan {}`",
-                vm.spec.name
-            )
+            vm.unfinished_rollback().unwrap_or_else(|| {
+                format!(
+                    "no node can take the VM; see `blixard plan {}`",
+                    vm.spec.name
+                )
+            })
         });
     };
     let node = state.nodes.get(&placement.node)?;

@@ -471,6 +471,9 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         options: &Options,
     ) -> Result<(Vm, Option<Client>)> {
         let (vm, other) = self.locate_snapshots(name, options).await?;
+        if let Some(why) = vm.unfinished_rollback() {
+            return Err(ApiError::conflict(format!("VM `{name}`: {why}")));
+        }
         if let Some(disk) = vm
             .spec
             .disks
