@@ -128,9 +128,9 @@ impl ClusterSettings {
             Err("the memory overcommit must be at most 1000 percent")
         } else if self
             .vcpus_per_cpu
-            .is_some_and(|it| !(1..=100).contains(&it))
+            .is_some_and(|it| !(1..=1000).contains(&it))
         {
-            Err("a node must offer from 1 to 100 vCPUs per CPU")
+            Err("a node must offer from 1 to 1000 vCPUs per CPU")
         } else if self.team_subnets.len() > 64 {
             Err("grant teams at most 64 ranges")
         } else if self.trash_s > 365 * 86_400 {

@@ -56,6 +56,7 @@ impl<'a, D: Storage> MemoryVolume<'a, D> {
     /// Does everything that need not wait for the pause.
     pub(crate) async fn prepare(
         &self,
+        cluster: &Cluster,
         paging: &Paging,
         generation: Generation,
     ) -> Result<(), StepError> {
@@ -66,7 +67,15 @@ impl<'a, D: Storage> MemoryVolume<'a, D> {
             limits: None,
         };
         self.disks.make(&spec).await?;
-        self.disks.open(&self.name, generation).await?;
+        if let Err(error) = self.disks.open(&self.name, generation).await {
+            // A failover during a save leaves a part of an image in this node's cache. Nothing refers to an unpublished image.
+            let export = cluster.known().look(|state| state.export(&self.name));
+            if !error.is_final || Box::pin(self.disks.stranded_bytes(&export)).await? == 0 {
+                return Err(error.into());
+            }
+            self.disks.drop_stranded(&export).await?;
+            self.disks.open(&self.name, generation).await?;
+        }
         self.disks.fit(&spec).await?;
         if let Paging::Mapped(base) = paging {
             let mut images = self.images().await?;

@@ -100,7 +100,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         if !matches!(paging, Paging::Mapped(_)) {
             Box::pin(self.discard_memory(vm, generation)).await?;
         }
-        Box::pin(volume.prepare(&paging, generation)).await?;
+        Box::pin(volume.prepare(&self.cluster, &paging, generation)).await?;
         if let Paging::Stream(why) = paging {
             self.note(vm, generation, format!("saving its whole memory: {why}"))
                 .await;

@@ -51,6 +51,7 @@ openraft::declare_raft_types!(
 
 const FILE: &str = "raft.redb";
 const NO_QUORUM: &str = "no quorum: this node cannot reach a majority of the voters; `blixard nodes` names the missing nodes";
+const LEADER_CHANGED: &str = "the leader changed during the request";
 /// How long to wait for a leader before reporting that there is none.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(15);
 /// How long a request waits for an election to finish.
@@ -281,7 +282,12 @@ impl Cluster {
             let body = serde_json::to_value(&request).expect("a document");
             let leader = self.leader(&to)?;
             let asked = leader.ask(hyper::Method::POST, "/cluster/propose", Some(&body));
-            return Ok(asked.await?);
+            match self.unless_replaced(&to, Box::pin(asked)).await {
+                Some(outcome) => return Ok(outcome?),
+                // The old leader may have committed it, so only a request with an ID can be repeated.
+                None if request.id.is_some() && began.elapsed() < LEADER_WAIT_MAX => {}
+                None => return Err(AskError::unavailable(&LEADER_CHANGED)),
+            }
         }
     }
 
@@ -305,7 +311,11 @@ impl Cluster {
             }
             let leader = self.leader(&to)?;
             let index = leader.ask(hyper::Method::GET, "/cluster/index", None);
-            let index: Option<u64> = index.await?;
+            let index: Option<u64> = match self.unless_replaced(&to, Box::pin(index)).await {
+                Some(index) => index?,
+                None if began.elapsed() < LEADER_WAIT_MAX => continue,
+                None => return Err(AskError::unavailable(&LEADER_CHANGED)),
+            };
             let wait = self.raft.wait(Some(CATCH_UP_WAIT_MAX));
             let applied = wait.applied_index_at_least(index, "the leader's log index");
             let behind = "this node lags behind the leader, or has left the cluster";
@@ -313,6 +323,35 @@ impl Cluster {
                 .await
                 .map_err(|_late| AskError::unavailable(&behind))?;
             return Ok(&self.replica);
+        }
+    }
+
+    /// Gives a forwarded request up when another node becomes the leader. A host that is off would never respond.
+    async fn unless_replaced<T>(
+        &self,
+        leader: &ForwardToLeader<NodeId, BasicNode>,
+        request: impl Future<Output = Result<T, ClientError>>,
+    ) -> Option<Result<T, ClientError>> {
+        let request = async {
+            let (deadline, response) = (Instant::now() + ELECTION_WAIT_MAX, request.await);
+            if let Err(ClientError::Unreachable { .. }) = response {
+                tokio::time::sleep_until(deadline).await;
+            }
+            response
+        };
+        let mut metrics = self.raft.server_metrics();
+        // The metrics can lag behind the response that named the leader.
+        let known = metrics.borrow().current_leader;
+        let replaced = async {
+            metrics
+                .wait_for(|it| ![None, known, leader.leader_id].contains(&it.current_leader))
+                .await
+                .is_ok()
+        };
+        tokio::select! {
+            biased;
+            response = request => Some(response),
+            true = replaced => None,
         }
     }
 

@@ -37,6 +37,7 @@ type Result<T = ()> = std::result::Result<T, HypervisorError>;
 pub struct Drivers {
     qemu: Qemu,
     runner: Runner,
+    events: super::qemu::events::Events,
     pub(crate) platform: Platform,
     /// `None` if QEMU does not run.
     pub(crate) abilities: Option<Arc<Abilities>>,
@@ -90,6 +91,7 @@ impl Drivers {
         };
         Ok(Self {
             runner: Runner::new(&qemu)?,
+            events: super::qemu::events::Events::default(),
             qemu,
             platform,
             abilities: abilities.ok().map(Arc::new),
@@ -154,7 +156,11 @@ impl std::ops::Deref for Drivers {
 
 impl Hypervisor for Drivers {
     async fn list(&self) -> Result<Vec<VmInstance>> {
-        Ok([self.qemu.list().await?, self.runner.list().await?].concat())
+        Ok([
+            self.qemu.list_with(Some(&self.events)).await?,
+            self.runner.list().await?,
+        ]
+        .concat())
     }
 
     fn capabilities(&self) -> Capabilities {

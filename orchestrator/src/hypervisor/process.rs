@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{FlockType, Pid, Signal, fcntl_getlk, kill_process};
 
 pub(super) const FILE: &str = "pid";
 /// USER_HZ on every platform where QEMU supports KVM.
@@ -15,13 +15,18 @@ const TICKS_PER_S: u64 = 100;
 /// as dead.
 pub(super) fn of(folder: &Path) -> io::Result<Option<Pid>> {
     let file = folder.join(FILE);
-    let Some(pid) = there(std::fs::read_to_string(&file))? else {
+    let Some(opened) = there(std::fs::File::open(&file))? else {
         return Ok(None);
     };
+    let pid = io::read_to_string(&opened)?;
     let Some(pid) = pid.trim().parse().ok().and_then(Pid::from_raw) else {
         return Ok(None);
     };
-    // The PID may have been reused. The right process has the PID file on its command line.
+    // QEMU locks its PID file. Reading its command line can block for as long as its guest waits for a page.
+    if fcntl_getlk(&opened, &FlockType::WriteLock.into())?.is_some() {
+        return Ok(Some(pid));
+    }
+    // The PID may have been reused. A runner's supervisor has the PID file on its command line.
     let command = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
     let command = there(command)?.unwrap_or_default();
     let mut words = command.split(|it| *it == 0);
@@ -77,11 +82,22 @@ fn has_exited(pid: Pid) -> bool {
         .is_ok_and(|it| it.contains("\nState:\tZ") && it.contains("\nThreads:\t1\n"))
 }
 
-/// Returns whether the user had any process.
-pub(super) fn signal_user(user: u32, signal: Signal) -> io::Result<bool> {
-    Ok(of_user(user)?
+/// Returns whether any of them was alive.
+pub(super) fn signal_all(processes: Vec<Pid>, signal: Signal) -> bool {
+    processes
         .into_iter()
         .filter(|it| kill_process(*it, signal).is_ok())
         .count()
-        > 0)
+        > 0
+}
+
+/// `None` if there is no such cgroup.
+pub(super) fn in_cgroup(cgroup: &Path) -> Option<Vec<Pid>> {
+    let listed = std::fs::read_to_string(cgroup.join("cgroup.procs")).ok()?;
+    Some(
+        listed
+            .lines()
+            .filter_map(|it| Pid::from_raw(it.parse().ok()?))
+            .collect(),
+    )
 }

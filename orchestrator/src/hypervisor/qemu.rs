@@ -6,6 +6,7 @@
 pub(crate) mod clones;
 mod command_line;
 mod device_state;
+pub(super) mod events;
 pub(crate) mod fencing;
 mod files;
 mod firewall;
@@ -140,6 +141,39 @@ impl Qemu {
         folders(&self.machines)
     }
 
+    /// Without `events`, this queries every instance.
+    pub(super) async fn list_with(
+        &self,
+        events: Option<&events::Events>,
+    ) -> Result<Vec<VmInstance>, HypervisorError> {
+        let folders = self.folders().map_err(failed(&self.machines))?;
+        for (name, ..) in &folders {
+            if log::is_full(&self.log(name)) {
+                self.cut_log(name).await;
+            }
+        }
+        if let Some(events) = events {
+            events.retain(&folders.iter().map(|it| it.2.as_path()).collect());
+        }
+        // Query concurrently: a guest can stall its QEMU and must not delay other VMs.
+        let queries = folders
+            .into_iter()
+            .map(|(name, generation, directory)| async move {
+                let query = Box::pin(status(&directory));
+                let status = match events {
+                    Some(events) => events.status(&directory, query).await?,
+                    None => query.await?,
+                };
+                Some(VmInstance {
+                    name,
+                    generation,
+                    status,
+                })
+            });
+        let found = futures_util::future::join_all(queries).await;
+        Ok(found.into_iter().flatten().collect())
+    }
+
     /// Creates the directory of a new instance, and removes those of earlier ones.
     pub(super) fn prepare(
         &self,
@@ -237,25 +271,7 @@ impl Qemu {
 
 impl Hypervisor for Qemu {
     async fn list(&self) -> Result<Vec<VmInstance>, HypervisorError> {
-        let folders = self.folders().map_err(failed(&self.machines))?;
-        for (name, ..) in &folders {
-            if log::is_full(&self.log(name)) {
-                self.cut_log(name).await;
-            }
-        }
-        // Query concurrently: a guest can stall its QEMU and must not delay other VMs.
-        let looks = folders
-            .into_iter()
-            .map(|(name, generation, folder)| async move {
-                let status = status(&folder).await?;
-                Some(VmInstance {
-                    name,
-                    generation,
-                    status,
-                })
-            });
-        let found = futures_util::future::join_all(looks).await;
-        Ok(found.into_iter().flatten().collect())
+        self.list_with(None).await
     }
 
     fn capabilities(&self) -> Capabilities {

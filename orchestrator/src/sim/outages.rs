@@ -224,3 +224,31 @@ fn volumes_that_are_given_to_anybody_are_found() {
     let wrong = violations(Planted::NoFence, open_a_disk_after_the_failover);
     assert!(wrong.iter().any(|it| it.contains("loses")), "{wrong:?}");
 }
+
+#[test]
+fn forwarded_requests_follow_a_new_leader() {
+    check(async |play| {
+        let follower = ALL
+            .iter()
+            .filter_map(|it| play.nodes[it].cluster.clone())
+            .find(|it| !it.is_leader())
+            .unwrap();
+        let leader = follower.voters().1.unwrap();
+        follower.current().await.unwrap();
+        play.net.cut(&[leader]);
+        let warn = Command::Warn {
+            vm: machine(0).name,
+            what: "a write".to_owned(),
+        };
+        let requests = Box::pin(futures_util::future::try_join(
+            follower.current(),
+            follower.ask(Some("id".to_owned()), warn),
+        ));
+        timeout(Duration::from_secs(10), requests)
+            .await
+            .unwrap()
+            .unwrap();
+        play.stage.silence(leader);
+        play.net.cut(&[]);
+    });
+}

@@ -71,6 +71,11 @@ impl Change {
             Self::Command(command) => command.schema(),
             Self::Added(Added::Rewind | Added::Rebuilt(_) | Added::NixPublished(_)) => 10,
             Self::Added(Added::Health(HealthChange::Configure(it)))
+                if it.vcpus_per_cpu > Some(100) =>
+            {
+                12
+            }
+            Self::Added(Added::Health(HealthChange::Configure(it)))
                 if !it.team_subnets.is_empty()
                     || it.memory_overcommit_percent > 0
                     || it.vcpus_per_cpu.is_some() =>

@@ -117,6 +117,7 @@ impl Machine<'_> {
         add("-qmp", "unix:qmp,server=on,wait=off".to_owned());
         // The guard needs its own monitor: each serves one client, and a hung blixardd keeps its connection.
         add("-qmp", "unix:guard,server=on,wait=off".to_owned());
+        add("-qmp", "unix:events,server=on,wait=off".to_owned());
         let log = escaped(self.log);
         add(
             "-chardev",

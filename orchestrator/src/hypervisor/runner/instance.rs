@@ -339,7 +339,8 @@ impl Supervised {
         if self.status()? != Some(Status::Runs) {
             return Err(io::Error::other("the VM is not running"));
         }
-        let busy = process::of_user(self.launch.user)?
+        let busy = self
+            .processes()?
             .into_iter()
             .filter_map(process::busy)
             .sum();
@@ -360,7 +361,18 @@ impl Supervised {
             Signal::CONT => freeze("0"),
             _ => None,
         };
-        process::signal_user(self.launch.user, signal)
+        let processes = match signal {
+            // The user is free for another VM only once it has no process anywhere.
+            Signal::KILL => process::of_user(self.launch.user)?,
+            _ => self.processes()?,
+        };
+        Ok(process::signal_all(processes, signal))
+    }
+
+    /// Only a host without cgroup v2 needs a scan of all its processes.
+    fn processes(&self) -> io::Result<Vec<rustix::process::Pid>> {
+        process::in_cgroup(&self.directory.join(FREEZER))
+            .map_or_else(|| process::of_user(self.launch.user), Ok)
     }
 
     pub(super) fn work(&self) -> PathBuf {

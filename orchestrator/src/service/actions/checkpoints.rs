@@ -88,7 +88,7 @@ impl Node {
         };
         let paging =
             memory_volume::paging(&self.cluster, &self.hypervisor, &instance).map_err(failed)?;
-        Box::pin(volume.prepare(&paging, instance.generation))
+        Box::pin(volume.prepare(&self.cluster, &paging, instance.generation))
             .await
             .map_err(failed)?;
         // An interrupted deletion may have left a snapshot with this name.

@@ -281,7 +281,7 @@ fn postgres_loses_no_commit_with_its_node() -> Result<()> {
     run("postgres-failover", &[])
 }
 
-#[tier(full, faults)]
+#[tier(full, recovery)]
 #[requires(cluster, "pg_ctlcluster", "umoci", "skopeo")]
 #[test]
 fn postgres_with_a_wal_disk_survives_ten_node_losses() -> Result<()> {
@@ -386,21 +386,35 @@ fn a_failed_mount_is_reported_and_no_data_is_formatted() -> Result<()> {
     run("mounts", &[])
 }
 
-#[tier(full, faults)]
+#[tier(full, recovery)]
 #[requires(cluster)]
 #[test]
 fn all_disks_of_a_vm_come_from_one_instant() -> Result<()> {
     run("disk-groups", &[])
 }
 
-#[tier(full, faults)]
+#[tier(full, recovery)]
+#[requires(cluster)]
+#[test]
+fn checkpoints_work_after_a_power_cut_during_one() -> Result<()> {
+    run("interrupted-checkpoint", &[])
+}
+
+#[tier(full, recovery)]
+#[requires(cluster)]
+#[test]
+fn disks_move_between_stopped_vms() -> Result<()> {
+    run("moved-disks", &[])
+}
+
+#[tier(full, recovery)]
 #[requires(cluster)]
 #[test]
 fn recovery_points_outlive_disks_images_and_networks() -> Result<()> {
     run("recovery-points", &[])
 }
 
-#[tier(full, faults)]
+#[tier(full, recovery)]
 #[requires(cluster)]
 #[test]
 fn every_recovery_point_restores_after_random_changes() -> Result<()> {
