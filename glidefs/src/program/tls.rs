@@ -13,6 +13,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -23,6 +24,7 @@ use crate::config::TlsSettings;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+const LINGER_MAX: Duration = Duration::from_secs(2);
 const PEM_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Clone, Debug)]
@@ -46,9 +48,16 @@ impl Acceptor {
 
     pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Box<TlsStream<TcpStream>>> {
         let acceptor = TlsAcceptor::from(Arc::clone(&self.current.borrow()));
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, Box::pin(acceptor.accept(stream)))
-            .await?
-            .map(Box::new)
+        let handshake = Box::pin(acceptor.accept(stream).into_fallible());
+        let (error, mut stream) = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await? {
+            Ok(client) => return Ok(Box::new(client)),
+            Err(failed) => failed,
+        };
+        // Closing now would reset a client that is still writing, before it reads the alert.
+        stream.shutdown().await.ok();
+        let mut sink = tokio::io::sink();
+        drop(tokio::time::timeout(LINGER_MAX, tokio::io::copy(&mut stream, &mut sink)).await);
+        Err(error)
     }
 
     async fn reload(self) {
