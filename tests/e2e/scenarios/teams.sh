@@ -80,7 +80,8 @@ check_repeated_delete() {
     shop volume create twin --size 16M
     shows 'in namespace `default`' blixard vm delete twin --purge --yes
     blixard volume delete twin --purge --yes
-    prints 404 curl -s -o /dev/null -w '%{http_code}' --unix-socket "$BLIXARD_SOCKET" http://localhost/v1/vms/twin
+    prints 404 curl -s -X DELETE -o /dev/null -w '%{http_code}' --unix-socket "$BLIXARD_SOCKET" http://localhost/v1/vms/twin
+    prints 200 curl -s -o /dev/null -w '%{http_code}' --unix-socket "$BLIXARD_SOCKET" http://localhost/v1/vms/twin
     for kind in vm volume; do
         refuses 'add --namespace shop' blixard "$kind" delete twin --yes
         shop describe "$kind" twin >/dev/null

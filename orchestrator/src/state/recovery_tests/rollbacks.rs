@@ -21,8 +21,9 @@ fn snapshotted(mut settings: Value) -> Log {
         json!(VM),
         json!([{"name": VM, "size_gb": 1}, {"name": "lab__data", "size_gb": 4}]),
     );
-    log.apply(json!({"define": {"vm": settings, "how": "create"}}));
+    log.apply(json!({"define": {"vm": {"name": VM, "disks": settings["disks"]}, "how": "create"}}));
     log.run_and_stop();
+    log.apply(json!({"define": {"vm": settings, "how": "change"}}));
     let saved = log
         .state
         .save_vm(&log.state.vms[&name(VM)], &[name(VM), name("lab__data")], 0);
