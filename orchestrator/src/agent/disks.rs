@@ -20,8 +20,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     ) -> Result<Cuts, StepError> {
         let opened = match Box::pin(self.open_each(vm, generation)).await {
             Err(StepError::Disk(error))
-                if grouping::may_be_contended(&error)
-                    && vm.made != vm.spec.disks.iter().map(|it| it.name.clone()).collect() =>
+                if grouping::may_be_contended(&error) && has_other_disks(vm) =>
             {
                 grouping::back_off(generation, 1).await;
                 // The first attempt may have claimed some disks.
@@ -68,6 +67,20 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 self.cluster.ask(None, Command::Volume(keep)).await?;
             }
             let cut = self.open_disk(vm, &disk.name, generation).await?;
+            // Before the next disk is opened, or two VMs that swap disks would each hold the group that the other needs.
+            if has_other_disks(vm)
+                && self
+                    .cluster
+                    .known()
+                    .look(|state| state.grouped_disks(vm).contains(&disk.name))
+            {
+                Box::pin(grouping::form(
+                    &self.disks,
+                    std::slice::from_ref(&disk.name),
+                    generation,
+                ))
+                .await?;
+            }
             self.disks.fit(disk).await?;
             opened.insert(disk.name.clone(), cut);
         }
@@ -314,4 +327,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     async fn warn(&self, vm: &Vm, what: String) {
         self.cluster.warn(&vm.spec.name, what).await;
     }
+}
+
+/// Whether the VM's disks differ from those of its last run.
+fn has_other_disks(vm: &Vm) -> bool {
+    vm.made != vm.spec.disks.iter().map(|it| it.name.clone()).collect()
 }

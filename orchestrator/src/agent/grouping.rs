@@ -33,14 +33,19 @@ pub(super) async fn ensure(
     }
     let grouping = match form(disks, &members, generation).await {
         Ok(grouping) => grouping,
-        Err(error) if error.is_final && if_refused == IfRefused::RunApart => {
+        Err(error) if may_be_contended(&error) && if_refused == IfRefused::RunApart => {
             for disk in members.chunks(1) {
                 form(disks, disk, generation).await?;
             }
+            // No other VM competes for the disks now, so a second refusal is about the group itself.
+            let grouping = match form(disks, &members, generation).await {
+                Err(error) if error.is_final => Grouping::Apart(error.to_string()),
+                formed => formed?,
+            };
             for disk in &members {
                 disks.open(disk, generation).await?;
             }
-            Grouping::Apart(error.to_string())
+            grouping
         }
         Err(error) => return Err(error.into()),
     };
@@ -59,7 +64,7 @@ pub(super) async fn ensure(
     Ok(())
 }
 
-async fn form(
+pub(super) async fn form(
     disks: &impl Storage,
     members: &[Name],
     generation: Generation,
