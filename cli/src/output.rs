@@ -130,11 +130,8 @@ pub(crate) fn confirm(question: &str) -> bool {
 
 /// In UTC: `2026-12-22 19:17:25`.
 pub(crate) fn time(ms: u64) -> String {
-    let seconds = ms / 1000;
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
-    let (year, month, day) = date(days);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}")
+    let time = jiff::Timestamp::from_millisecond(ms.cast_signed()).unwrap_or(jiff::Timestamp::MAX);
+    time.strftime("%F %T").to_string()
 }
 
 /// Such as `1d 2h` or `1m 30s`, without the smaller units.
@@ -153,21 +150,6 @@ pub(crate) fn duration(seconds: u64) -> String {
     match seconds {
         0 => "0s".to_owned(),
         _ => Vec::from_iter(largest.map(|(count, unit)| format!("{count}{unit}"))).join(" "),
-    }
-}
-
-/// Days since 1970 as a date. Howard Hinnant, `civil_from_days`: <https://howardhinnant.github.io/date_algorithms.html>
-fn date(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468;
-    let (era, of_era) = (days / 146_097, days % 146_097);
-    let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
-    // The algorithm's year begins in March.
-    match month {
-        0..10 => (era * 400 + year, month + 3, day),
-        _ => (era * 400 + year + 1, month - 9, day),
     }
 }
 

@@ -30,10 +30,11 @@ use std::time::Duration;
 use utoipa::ToSchema;
 use world::sync::watch;
 
-pub use error::{ApiError, ErrorBody, ErrorDocument};
+pub use error::ApiError;
+pub use glidefs_client::types::{ErrorBody, ErrorDocument, HealthDocument, UpgradeDocument};
 pub(crate) use server::serve_with;
 pub use server::{API_CONNECTIONS_MAX, BindError, bind, serve};
-pub use upgrade::{UpgradeDocument, Upgrades};
+pub use upgrade::Upgrades;
 
 use crate::config::Secret;
 use crate::control::MemberRequest;
@@ -69,17 +70,6 @@ pub struct Api {
     /// `None` if this process does not support live upgrades.
     upgrades: Option<Upgrades>,
     upgrades_done: u32,
-}
-
-/// The response of `/healthz`.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
-pub struct HealthDocument {
-    /// `ok`, or the reason why the server is unhealthy.
-    pub status: String,
-    pub version: String,
-    /// The number of live upgrades that this process has completed.
-    #[serde(default)]
-    pub upgrades: u32,
 }
 
 /// The response of `/api/exports/{name}/metrics`.

@@ -95,7 +95,7 @@ fn raise_files_max() {
 
 fn run(arguments: Arguments) -> anyhow::Result<()> {
     if let Some(directory) = &arguments.pager {
-        return Ok(crate::memory::pager::process::run(directory)?);
+        return Ok(orchestrator_vmm::memory::pager::process::run(directory)?);
     }
     if let Some(folder) = &arguments.guard {
         let mut runtime = tokio::runtime::Builder::new_current_thread();

@@ -24,25 +24,30 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
-use crate::agent::guard::process::Guard;
-use crate::agent::guard::{self, lease};
-use crate::agent::{Agent, cache_report, conditions, idle};
-use crate::cluster::identity::{Identity, IdentityError, TlsConfigs};
-use crate::cluster::invitation::JoinError;
-use crate::cluster::keyring::NodeKey;
-use crate::cluster::keys::KeyAgent;
-use crate::cluster::peer_listener;
-use crate::cluster::raft::{AskError, Cluster, OpenError, Peers, Place, Stored};
-use crate::cluster::tls::Tls;
-use crate::controllers::leader::lead;
-use crate::hypervisor::drivers::{self, NodeFencing};
-use crate::hypervisor::qemu::{self, Accelerator, Qemu};
-use crate::hypervisor::{Fencing as _, Hypervisor as _};
-use crate::server;
-use crate::server::ports;
-use crate::service::Node;
-use crate::state::{Command, SCHEMA};
-use crate::storage::{GlideFs, LEFT_MARKER, ManagedError, ManagedGlideFs, Storage as _};
+use orchestrator_cluster::identity::{Identity, IdentityError, TlsConfigs};
+use orchestrator_cluster::invitation::JoinError;
+use orchestrator_cluster::keyring::NodeKey;
+use orchestrator_cluster::keys::KeyAgent;
+use orchestrator_cluster::peer_listener;
+use orchestrator_cluster::raft::{AskError, Cluster, OpenError, Peers, Place, Stored};
+use orchestrator_cluster::tls::Tls;
+use orchestrator_node::agent::guard;
+use orchestrator_node::agent::guard::lease;
+use orchestrator_node::agent::guard::process::Guard;
+use orchestrator_node::agent::{Agent, cache_report, conditions, idle};
+use orchestrator_node::storage::{
+    GlideFs, LEFT_MARKER, ManagedError, ManagedGlideFs, Storage as _,
+};
+use orchestrator_server as server;
+use orchestrator_server::ports;
+use orchestrator_service::Node;
+use orchestrator_service::leader::lead;
+use orchestrator_state::{Command, SCHEMA};
+use orchestrator_vmm::drivers;
+use orchestrator_vmm::drivers::NodeFencing;
+use orchestrator_vmm::qemu;
+use orchestrator_vmm::qemu::{Accelerator, Qemu};
+use orchestrator_vmm::{Fencing as _, Hypervisor as _};
 
 /// Lower bound of the default memory reserve for everything other than VMs.
 const RESERVE_MB_MIN: u64 = 512;
@@ -80,13 +85,7 @@ pub async fn run(
     invitation: Option<Invitation>,
     ready: impl FnOnce(&Path),
 ) -> Result<(), NodeError> {
-    Box::pin(run_with_cache(
-        config,
-        CacheConfig::default(),
-        invitation,
-        ready,
-    ))
-    .await
+    run_with_cache(config, CacheConfig::default(), invitation, ready).await
 }
 
 pub(crate) async fn run_with_cache(
@@ -110,9 +109,9 @@ pub(crate) async fn run_with_cache(
         listen_on_tailnet(&mut config).await?;
         let glidefs;
         (glidefs, own) = disks(&config, cache, &folders).await?;
-        Box::pin(come_in(&config, &folders, stored, invitation, glidefs)).await
+        come_in(&config, &folders, stored, invitation, glidefs).await
     };
-    let node = Box::pin(opened)
+    let node = opened
         .await
         .inspect_err(|_| clean_up(&folders, &mut guard, own.as_mut()))?;
     let cluster = node.cluster.clone();
@@ -253,7 +252,7 @@ pub async fn guard(data: &Path) -> Result<(), NodeError> {
 /// Runs the supervisor process of one VM.
 #[doc(hidden)]
 pub async fn supervise_vm(pid_file: &Path) -> std::io::Result<()> {
-    crate::hypervisor::runner::supervisor::run(pid_file).await
+    orchestrator_vmm::runner::supervisor::run(pid_file).await
 }
 
 /// Serves the API, joins the cluster, and runs the node's background tasks until a signal.
@@ -306,7 +305,9 @@ async fn settle_in(
     Ok(())
 }
 
-async fn listen_for_clients(node: &Node) -> Result<Vec<crate::tasks::Task>, NodeError> {
+async fn listen_for_clients(
+    node: &Node,
+) -> Result<Vec<orchestrator_runtime::tasks::Task>, NodeError> {
     let failed = |listen| {
         move |error: std::io::Error| NodeError::Port {
             listen,
@@ -363,7 +364,7 @@ async fn find_leader(cluster: &Cluster, place: Option<&Place>) -> Result<(), Nod
     loop {
         let has_moved = |it: &&Place| cluster.addresses().get(&it.node) != Some(&it.address);
         let failures = match place.filter(|it| has_waited || has_moved(it)) {
-            Some(place) => Box::pin(cluster.announce(place)).await?,
+            Some(place) => cluster.announce(place).await?,
             None => Vec::new(),
         };
         if has_waited && !failures.is_empty() {
@@ -395,7 +396,7 @@ async fn join(
         node: cluster.me,
         address,
     });
-    Box::pin(find_leader(cluster, place.as_ref())).await?;
+    find_leader(cluster, place.as_ref()).await?;
     if let Some(place) = &place {
         // The node's address may have changed.
         cluster.admit(place).await?;
@@ -461,11 +462,11 @@ async fn come_in(
         identity,
         address: None,
     };
-    let mut node = Box::pin(parts.assemble(config, data)).await?;
+    let mut node = parts.assemble(config, data).await?;
     if let Some(shown) = &shown {
         open_the_door(config, &mut node, shown).await?;
     }
-    Box::pin(become_member(&node, invitation)).await?;
+    become_member(&node, invitation).await?;
     let node_key = NodeKey::load_or_create(data).map_err(|error| folder_error(data, &error))?;
     tokio::spawn(
         KeyAgent {
@@ -526,7 +527,7 @@ async fn identity(
         (Some(identity), ..) => Some(identity.renewed(stored.node(), data)?),
         (None, None, Some(_)) => return Err(NodeError::Unreachable),
         (None, Some(_), Some(invitation)) => {
-            Some(crate::cluster::invitation::accept(invitation, stored.node()).await?)
+            Some(orchestrator_cluster::invitation::accept(invitation, stored.node()).await?)
         }
         (None, Some(_), None) => Some(Identity::found(stored.node())?),
         (None, None, None) => None,

@@ -41,14 +41,14 @@ use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use tokio::task::{JoinHandle, LocalSet};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::agent::guard::{guard, lease};
-use crate::agent::{Agent, migration};
-use crate::cluster::raft::{Cluster, Disk, Peers, Place, Stored};
-use crate::controllers::leader::lead;
-use crate::scheduler;
-use crate::state::{Command, Phase, SCHEMA, State, Wanted};
 use host::SimHost;
 use net::{Net, Wires};
+use orchestrator_cluster::raft::{Cluster, Disk, Peers, Place, Stored};
+use orchestrator_node::agent::guard::{guard, lease};
+use orchestrator_node::agent::{Agent, migration};
+use orchestrator_service::leader::lead;
+use orchestrator_state::scheduler;
+use orchestrator_state::{Command, Phase, SCHEMA, State, Wanted};
 use stage::{Here, Planted, Stage};
 
 const NODES: u64 = 3;
@@ -214,7 +214,7 @@ impl Play {
     async fn stop(&mut self, id: NodeId, window_s: u32) {
         let cluster = self.nodes[&id].cluster.clone().expect("it runs");
         let granted = lease::begin_maintenance(&cluster, window_s).await;
-        Box::pin(self.kill(id)).await;
+        self.kill(id).await;
         if let Some((host, grant)) = self.nodes[&id].host.as_ref().zip(granted.ok()) {
             host.grant(grant);
         }
@@ -233,7 +233,7 @@ impl Play {
     async fn outage(&mut self, id: NodeId) {
         self.stage.note(format!("{id} is cut off"));
         match self.chance.below(4) {
-            0 => Box::pin(self.stop(id, 5)).await,
+            0 => self.stop(id, 5).await,
             _ => self.net.cut(&[id]),
         }
         for _ in 0..3 {
@@ -244,7 +244,7 @@ impl Play {
         }
         self.stage.cut_store(&[]);
         self.net.cut(&[]);
-        Box::pin(self.start(id)).await;
+        self.start(id).await;
         self.stage.note(format!("{id} is heard again"));
     }
 
@@ -254,7 +254,7 @@ impl Play {
             let id = NodeId(self.next);
             self.next += 1;
             self.nodes.insert(id, Node::new(self.planted));
-            Box::pin(self.start(id)).await;
+            self.start(id).await;
             let place = Place {
                 node: id,
                 address: id.0.to_string(),
@@ -272,7 +272,7 @@ impl Play {
         sleep(Duration::from_millis(self.chance.below(15_000))).await;
         if self.ask(Command::Leave { node }).await {
             sleep(Duration::from_millis(self.chance.below(3000))).await;
-            Box::pin(self.kill(node)).await;
+            self.kill(node).await;
             let left = self.nodes.remove(&node).expect("it was there");
             if let Some(guard) = left.guard {
                 guard.abort();
@@ -317,14 +317,14 @@ impl Play {
     }
 
     async fn cut_power(&mut self, id: NodeId) {
-        Box::pin(self.switch_off(id)).await;
+        self.switch_off(id).await;
         sleep(Duration::from_millis(self.chance.below(15_000))).await;
-        Box::pin(self.start(id)).await;
+        self.start(id).await;
     }
 
     async fn switch_off(&mut self, id: NodeId) {
         self.stage.note(format!("the power of {id} is cut"));
-        Box::pin(self.kill(id)).await;
+        self.kill(id).await;
         if let Some(guard) = self.nodes.get_mut(&id).and_then(|it| it.guard.take()) {
             guard.abort();
         }
@@ -372,24 +372,24 @@ impl Play {
                 .await;
             }
             9 => {
-                Box::pin(self.kill(id)).await;
+                self.kill(id).await;
                 // Usually the daemon restarts before the node is declared lost.
                 let ms_max = self.chance.one_of(&[1500, 1500, 15_000]);
                 let downtime = Duration::from_millis(self.chance.below(ms_max));
                 sleep(downtime).await;
-                Box::pin(self.start(id)).await;
+                self.start(id).await;
             }
             11 => self.stage.meddle(&vm),
             12 => self.stage.crash(&vm),
             15 => self.stage.power_off(&vm),
-            13 => Box::pin(self.come_or_go()).await,
-            10 => Box::pin(self.cut_power(id)).await,
+            13 => self.come_or_go().await,
+            10 => self.cut_power(id).await,
             _ => {
                 // Request a start first, so that the fault usually interrupts an operation.
                 let wanted = Wanted::Running;
                 self.ask(want(vm, wanted)).await;
                 sleep(Duration::from_millis(self.chance.below(1000))).await;
-                Box::pin(self.outage(id)).await;
+                self.outage(id).await;
             }
         }
         sleep(Duration::from_millis(self.chance.below(3000))).await;
@@ -397,12 +397,12 @@ impl Play {
 
     async fn set_up(&mut self) {
         let first = NodeId(1);
-        Box::pin(self.start(first)).await;
+        self.start(first).await;
         let founder = self.nodes[&first].cluster.clone().expect("it runs");
         founder.found("1").await.expect("nobody else is there");
         founder.wait_for_a_leader().await.expect("itself");
         for id in (2..=NODES).map(NodeId) {
-            Box::pin(self.start(id)).await;
+            self.start(id).await;
             let place = Place {
                 node: id,
                 address: id.0.to_string(),
@@ -421,16 +421,16 @@ impl Play {
     }
 
     async fn run(&mut self) {
-        Box::pin(self.set_up()).await;
+        self.set_up().await;
         for _ in 0..STEPS {
-            Box::pin(self.step()).await;
+            self.step().await;
         }
-        Box::pin(self.heal()).await;
+        self.heal().await;
     }
 
     async fn heal(&mut self) {
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
-            Box::pin(self.start(id)).await;
+            self.start(id).await;
             self.ask(Command::Drain {
                 node: id,
                 is_draining: false,
@@ -524,10 +524,7 @@ async fn use_api(cluster: &Cluster, stage: &Stage, reads_old: bool) {
         let (number, value) = stage.clients(|it| it.ask(is_write));
         if is_write {
             let spec = register(value);
-            if Box::pin(cluster.ask(None, Command::Change { spec }))
-                .await
-                .is_ok()
-            {
+            if cluster.ask(None, Command::Change { spec }).await.is_ok() {
                 stage.clients(|it| it.answer(number, None));
             }
             continue;
@@ -571,9 +568,9 @@ async fn work(cluster: &Cluster, here: Here) {
         holds: Default::default(),
         images_dir: "unused".into(),
         fetching: tokio::sync::Semaphore::new(1),
-        overlay: crate::network::Overlay::default(),
+        overlay: orchestrator_network::Overlay::default(),
         uefi_firmware: None,
-        nix: crate::storage::nix::NixCache::default(),
+        nix: orchestrator_node::storage::nix::NixCache::default(),
     };
     tokio::join!(
         Box::pin(agent.run()),
@@ -589,7 +586,7 @@ fn answers(cluster: &Cluster, here: &Here) -> Router {
         .route("/cluster/incoming/{name}/{generation}", get(incoming))
         .route("/cluster/take/{name}/{generation}", post(take))
         .with_state((cluster.clone(), here.clone()));
-    ours.merge(crate::server::peers::raft_routes(cluster))
+    ours.merge(orchestrator_server::peers::raft_routes(cluster))
 }
 
 async fn incoming(
@@ -605,16 +602,16 @@ async fn incoming(
             here.stage.vanish((&name, here.node), number);
         }
     });
-    crate::server::upgrade(&mut request, line)
+    orchestrator_server::upgrade(&mut request, line)
 }
 
 async fn take(
     Of((cluster, here)): Of<(Cluster, Here)>,
     Path((name, generation)): Path<(Name, u64)>,
 ) -> Response {
-    match migration::take(&cluster, &here, (&name, Generation(generation))).await {
+    match migration::take(&cluster, &here, &name, Generation(generation)).await {
         Ok(()) => axum::Json(()).into_response(),
-        Err(error) => crate::service::ApiError::from(error).into_response(),
+        Err(error) => orchestrator_service::ApiError::from(error).into_response(),
     }
 }
 
@@ -644,7 +641,7 @@ fn play_script(
                 sleep(Duration::from_millis(50)).await;
             }
         });
-        Box::pin(script(&mut play)).await;
+        script(&mut play).await;
         let began = Instant::now();
         let mut missing = play.missing().await;
         while missing.is_some() && began.elapsed() < SETTLE_WAIT_MAX {
@@ -655,7 +652,7 @@ fn play_script(
         let (mut wrong, trace) = play.stage.told();
         wrong.extend(missing.map(|it| format!("it does not settle: {it}")));
         for id in play.nodes.keys().copied().collect::<Vec<_>>() {
-            Box::pin(play.kill(id)).await;
+            play.kill(id).await;
         }
         (wrong, trace)
     })

@@ -71,7 +71,7 @@ const FORBIDDEN: [Rule; 14] = [
             "doors/src/kernel/multicast.rs",
             "doors/src/ublk/driver.rs",
             "guest/src/kernel.rs",
-            "orchestrator/src/hypervisor/runner/loop_device.rs",
+            "orchestrator/vmm/src/runner/loop_device.rs",
         ],
         why: "unsafe lives where the kernel reads our memory, and beside the heap",
     },
@@ -93,7 +93,7 @@ const FORBIDDEN: [Rule; 14] = [
         why: "to the server, who brings an export to somebody else is a client like any other",
     },
     Rule {
-        within: "orchestrator/src/",
+        within: "orchestrator/",
         words: &[
             "test_harness",
             "test_sim",
@@ -105,9 +105,9 @@ const FORBIDDEN: [Rule; 14] = [
         why: "Blixard knows GlideFS by its API and its NBD socket alone",
     },
     Rule {
-        within: "orchestrator/src/",
+        within: "orchestrator/",
         words: &["redb", "openraft"],
-        except: &["orchestrator/src/cluster/raft"],
+        except: &["orchestrator/cluster/src/raft"],
         why: "raft.rs is the only door to consensus",
     },
     Rule {
@@ -123,19 +123,20 @@ const FORBIDDEN: [Rule; 14] = [
         why: "the simulation runs this crate, so all I/O goes through world",
     },
     Rule {
-        within: "orchestrator/src/service",
+        within: "orchestrator/service/",
         words: &["axum"],
-        except: &[],
+        except: &["orchestrator/service/src/response.rs"],
         why: "the service is independent of its transports",
     },
     Rule {
-        within: "orchestrator/src/",
+        within: "orchestrator/",
         words: &["Qemu", "QemuFencing"],
         except: &[
-            "orchestrator/src/hypervisor",
+            "orchestrator/vmm/",
             "orchestrator/src/daemon",
-            "orchestrator/src/service.rs",
-            "orchestrator/src/agent/guard/process.rs",
+            "orchestrator/src/compat.rs",
+            "orchestrator/service/src/lib.rs",
+            "orchestrator/node/src/agent/guard/process.rs",
         ],
         why: "other modules use the hypervisor traits",
     },
@@ -175,134 +176,30 @@ const GLIDEFS: &Layers = &[
     ("cli", &["api", "config", "control", "daemon", "program"]),
 ];
 
-/// `state` checks each placement with the scheduler's filters, and the tests of both run the controllers.
+/// The internal crates, lowest layer first, each with those that it may depend on.
 const ORCHESTRATOR: &Layers = &[
-    ("clock", &[]),
-    ("tasks", &[]),
-    ("metrics", &[]),
-    ("program", &[]),
-    ("memory", &[]),
-    ("hypervisor", &["memory", "program", "tasks"]),
-    ("state", &["controllers", "scheduler"]),
-    ("scheduler", &["controllers", "state"]),
-    (
-        "storage",
-        &["memory", "clock", "hypervisor", "program", "scheduler"],
-    ),
-    ("cluster", &["clock", "program", "scheduler", "state"]),
-    (
-        "ceph",
-        &["memory", "clock", "cluster", "program", "state", "storage"],
-    ),
-    (
-        "network",
-        &[
-            "clock",
-            "cluster",
-            "hypervisor",
-            "program",
-            "state",
-            "tasks",
-        ],
-    ),
-    (
-        "guest",
-        &[
-            "clock",
-            "cluster",
-            "hypervisor",
-            "network",
-            "state",
-            "tasks",
-        ],
-    ),
-    (
-        "agent",
-        &[
-            "memory",
-            "cluster",
-            "guest",
-            "hypervisor",
-            "metrics",
-            "network",
-            "scheduler",
-            "state",
-            "storage",
-        ],
-    ),
-    (
-        "functions",
-        &[
-            "memory",
-            "clock",
-            "cluster",
-            "guest",
-            "hypervisor",
-            "network",
-            "state",
-            "storage",
-            "tasks",
-        ],
-    ),
-    (
-        "controllers",
-        &["agent", "clock", "cluster", "scheduler", "state"],
-    ),
+    ("runtime", &[]),
+    ("state", &[]),
+    ("vmm", &["runtime"]),
+    ("cluster", &["runtime", "state"]),
+    ("network", &["cluster", "runtime", "state", "vmm"]),
+    ("node", &["cluster", "network", "runtime", "state", "vmm"]),
     (
         "service",
-        &[
-            "memory",
-            "agent",
-            "ceph",
-            "clock",
-            "cluster",
-            "functions",
-            "guest",
-            "hypervisor",
-            "metrics",
-            "network",
-            "program",
-            "scheduler",
-            "state",
-            "storage",
-            "tasks",
-        ],
+        &["cluster", "network", "node", "runtime", "state", "vmm"],
     ),
     (
         "server",
-        &[
-            "agent",
-            "clock",
-            "cluster",
-            "functions",
-            "metrics",
-            "network",
-            "program",
-            "service",
-            "state",
-            "tasks",
-        ],
+        &["cluster", "network", "node", "runtime", "service", "state"],
     ),
-    (
-        "daemon",
-        &[
-            "agent",
-            "ceph",
-            "clock",
-            "cluster",
-            "controllers",
-            "functions",
-            "guest",
-            "hypervisor",
-            "network",
-            "server",
-            "service",
-            "state",
-            "storage",
-            "tasks",
-        ],
-    ),
-    ("cli", &["memory", "daemon"]),
+];
+
+const NODE: &Layers = &[
+    ("storage", &[]),
+    ("ceph", &["storage"]),
+    ("guest", &[]),
+    ("functions", &["guest", "storage"]),
+    ("agent", &["guest", "storage"]),
 ];
 /// Files that stand above the modules.
 const ROOTS: [&str; 5] = ["lib.rs", "main.rs", "compat.rs", "sim.rs", "sim/"];
@@ -332,13 +229,13 @@ const PURE: [&str; 10] = [
     "nbd/src/handshake.rs",
     "glidefs/src/sync/plan.rs",
     "volume/src/map/merge.rs",
-    "orchestrator/src/agent/plan.rs",
-    "orchestrator/src/scheduler.rs",
-    "orchestrator/src/state.rs",
+    "orchestrator/node/src/agent/plan.rs",
+    "orchestrator/state/src/scheduler.rs",
+    "orchestrator/state/src/lib.rs",
 ];
 
 /// Crates that a crate may depend on, of ours.
-const OURS: [(&str, &[&str]); 15] = [
+const OURS: [(&str, &[&str]); 16] = [
     ("world", &[]),
     ("blockcache", &["world"]),
     ("volume", &["world", "blockcache"]),
@@ -354,6 +251,7 @@ const OURS: [(&str, &[&str]); 15] = [
             "glidefs-doors",
         ],
     ),
+    ("glidefs/client", &[]),
     ("guest", &[]),
     ("api", &["blixard-guest"]),
     (
@@ -483,7 +381,18 @@ fn modules_of_glidefs_name_only_what_they_may() {
 
 #[test]
 fn modules_of_the_orchestrator_import_only_what_they_may() {
-    check_imports("orchestrator/src/", ORCHESTRATOR);
+    for (name, allowed) in ORCHESTRATOR {
+        let manifest = read(&root().join(format!("orchestrator/{name}/Cargo.toml")));
+        let internal = manifest
+            .lines()
+            .filter_map(|line| line.strip_prefix("orchestrator-")?.split(['.', ' ']).next());
+        assert_eq!(
+            internal.collect::<Vec<_>>(),
+            *allowed,
+            "orchestrator/{name}"
+        );
+    }
+    check_imports("orchestrator/node/src/", NODE);
 }
 
 fn check_imports(directory: &str, layers: &Layers) {
@@ -591,7 +500,7 @@ fn pure_files_wait_for_nothing_and_ask_nobody() {
         "volume/src/",
         "nbd/src/",
         "api/src/",
-        "orchestrator/src/",
+        "orchestrator/",
     ];
     let pure = sources.iter().filter(|(path, text)| {
         products.iter().any(|it| path.starts_with(it)) && is_called_pure(text)

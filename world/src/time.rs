@@ -4,6 +4,8 @@ use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
+use jiff::Timestamp;
+
 /// Nanoseconds since an arbitrary origin of the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(u64);
@@ -46,33 +48,12 @@ impl Sub<Self> for Instant {
 pub struct UnixTime(pub u64);
 
 impl fmt::Display for UnixTime {
-    /// RFC 3339 in UTC with milliseconds, by Howard Hinnant's `civil_from_days`.
+    /// RFC 3339 in UTC with milliseconds. A time after the year 9999 shows as the end of that year.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (days, ms_of_day) = (self.0 / 86_400_000, self.0 % 86_400_000);
-        let shifted = days + 719_468;
-        let era = shifted / 146_097;
-        let day_of_era = shifted % 146_097;
-        let year_of_era =
-            (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-        let month_index = (5 * day_of_year + 2) / 153;
-        let day = day_of_year - (153 * month_index + 2) / 5 + 1;
-        let month = if month_index < 10 {
-            month_index + 3
-        } else {
-            month_index - 9
-        };
-        let year = year_of_era + era * 400 + u64::from(month <= 2);
-        let (h, m, s) = (
-            ms_of_day / 3_600_000,
-            ms_of_day / 60_000 % 60,
-            ms_of_day / 1_000 % 60,
-        );
-        let ms = ms_of_day % 1_000;
-        write!(
-            f,
-            "{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}.{ms:03}Z"
-        )
+        let time = i64::try_from(self.0)
+            .ok()
+            .and_then(|it| Timestamp::from_millisecond(it).ok());
+        write!(f, "{:.3}", time.unwrap_or(Timestamp::MAX))
     }
 }
 

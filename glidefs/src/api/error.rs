@@ -4,37 +4,15 @@ use axum::Json;
 use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use glidefs_client::types::{ErrorBody, ErrorDocument};
 
-use crate::control::{ControlError, ControlErrorKind, ExportDocument};
+use crate::control::{ControlError, ControlErrorKind};
 
 /// An error response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApiError {
     status: StatusCode,
     body: ErrorBody,
-}
-
-/// The body of an error response.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
-pub struct ErrorDocument {
-    pub error: ErrorBody,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
-pub struct ErrorBody {
-    /// A machine-readable code: `not_found`, `invalid`, `conflict`, `unavailable` or `failed`. The HTTP layer adds
-    /// `unauthorized`, `forbidden`, `method_not_allowed`, `too_large` and `busy`.
-    pub kind: String,
-    /// A human-readable description of the problem and its fix.
-    pub message: String,
-    /// The status of the export that caused the refusal.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub export: Option<Box<ExportDocument>>,
-    /// The status of all members, if the export is in a group.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub members: Vec<ExportDocument>,
 }
 
 impl ApiError {

@@ -6,8 +6,8 @@ use axum::Json;
 use axum::extract::State;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use glidefs_client::types::Claim;
+pub(super) use glidefs_client::types::{Claims, Ownership};
 
 use super::{Answer, Api, Body, parse};
 use crate::control::{ConfirmDocument, ControlErrorKind, PlacementRequest, Request};
@@ -15,31 +15,9 @@ use crate::control::{ConfirmDocument, ControlErrorKind, PlacementRequest, Reques
 /// Once half of the roots are read, the rest get this long. One slow read must not cost the other exports their leases.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
 
-/// The limit on a request's body leaves room for 500 claims.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Claims {
-    exports: Vec<Claim>,
-}
-
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct Claim {
-    name: String,
-    generation: u64,
-}
-
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Ownership {
-    Confirmed,
-    Fenced,
-    Unknown,
-}
-
 /// Responds with the outcome of each claim, in order.
 pub(super) async fn confirm_all(State(api): State<Api>, body: Body) -> Answer<Vec<Ownership>> {
-    let Claims { exports } = parse(
+    let Claims { exports, .. } = parse(
         &body?,
         r#"{"exports": [{"name": "vm-alice", "generation": 7}]}"#,
     )?;
@@ -65,7 +43,13 @@ pub(super) async fn confirm_all(State(api): State<Api>, body: Body) -> Answer<Ve
     Ok(Json(outcomes))
 }
 
-async fn confirm(api: &Api, at: usize, Claim { name, generation }: Claim) -> (usize, Ownership) {
+async fn confirm(
+    api: &Api,
+    at: usize,
+    Claim {
+        name, generation, ..
+    }: Claim,
+) -> (usize, Ownership) {
     let request = |reply| {
         Request::Placement(PlacementRequest::Confirm(
             name,

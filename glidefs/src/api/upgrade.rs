@@ -2,8 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use glidefs_client::types::UpgradeDocument;
 use world::sync::{Sender, oneshot};
 
 use super::{Answer, Api};
@@ -11,15 +10,6 @@ use crate::control::{ControlError, ControlErrorKind, Reply};
 
 /// Sends upgrade requests to the daemon, which replies before it replaces the process.
 pub type Upgrades = Sender<Reply<UpgradeDocument>>;
-
-/// The response of `POST /api/upgrade`.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
-pub struct UpgradeDocument {
-    /// The version of the new binary.
-    pub version: String,
-    /// The value of `upgrades` in `/healthz` once the new binary is running.
-    pub upgrades: u32,
-}
 
 pub(super) async fn upgrade(State(api): State<Api>) -> Answer<UpgradeDocument> {
     // An upgrade does not drain, and the new process could not open a deleted cache.

@@ -1,16 +1,17 @@
 //! `glidefs export cached`: how much of each volume is in this node's cache.
 
+use glidefs_client::{Export, server};
+
 use super::Remote;
-use super::client::{Client, block_on, export_path};
+use super::client::request;
 use crate::control::CachedDocument;
 use crate::program::text::{bytes_text, table};
 use crate::program::{Failure, output};
 
 pub(super) fn run(remote: &Remote, name: Option<&str>, json: bool) -> Result<(), Failure> {
-    let client = Client::new(remote)?;
     let reports: Vec<CachedDocument> = match name {
-        Some(name) => vec![block_on(client.look(&export_path(name, "/cache")))?.or_refused()?],
-        None => block_on(client.look("/api/cache"))?.or_refused()?,
+        Some(name) => vec![request(remote, Export::named(name).cached())?],
+        None => request(remote, server::cached())?,
     };
     if json {
         output::json(&reports);

@@ -9,9 +9,11 @@ use std::time::Duration;
 use rustix::fs::{Access, FsWord, StatVfs, access, statfs, statvfs};
 use serde::Serialize;
 
+use glidefs_client::server;
+
 use super::Remote;
 use super::client::{Client, block_on};
-use crate::api::HealthDocument;
+
 use crate::config::Config;
 use crate::daemon::{Finding, Why};
 use crate::program::text::{bytes_text, table};
@@ -116,9 +118,7 @@ fn answers(config: &crate::config::FullConfig) -> bool {
     let remote = Remote::local(config);
     let asked = block_on(async {
         let client = Client::new(&remote)?;
-        client
-            .look_within::<HealthDocument>(HEALTH_WAIT_MAX, "/healthz")
-            .await
+        client.send_within(HEALTH_WAIT_MAX, server::health()).await
     });
     asked.is_ok()
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use glidefs_client::{Binary, Call};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
@@ -94,14 +95,9 @@ impl<'a> Client<'a> {
         })
     }
 
-    /// GETs a JSON response.
-    pub(super) async fn look<T: DeserializeOwned>(&self, path: &str) -> Result<Said<T>, Failure> {
-        self.look_within(wait_max(path), path).await
-    }
-
     /// GETs a binary response.
-    pub(super) async fn bytes(&self, path: &str) -> Result<Bytes, Failure> {
-        let exchange = self.exchange(Method::GET, path, String::new());
+    pub(super) async fn bytes(&self, call: Call<Binary>) -> Result<Bytes, Failure> {
+        let exchange = self.exchange(call.method, &call.path, String::new());
         let answer = within(LOOK_WAIT_MAX, exchange).await;
         let (status, bytes) = answer.unwrap_or_else(|| Err(self.unreachable("no response")))?;
         if status.is_success() {
@@ -110,35 +106,31 @@ impl<'a> Client<'a> {
         Err(refusal(status, &bytes).into_failure())
     }
 
-    /// Like [`Self::look`] with a custom timeout, for polling.
-    pub(super) async fn look_within<T: DeserializeOwned>(
+    /// Sends a call. Only a GET has a timeout.
+    pub(super) async fn send<T: DeserializeOwned>(
+        &self,
+        call: Call<T>,
+    ) -> Result<Said<T>, Failure> {
+        match call.method {
+            Method::GET => self.send_within(wait_max(&call.path), call).await,
+            _ => self.call(call).await,
+        }
+    }
+
+    /// Like [`Self::send`] with a custom timeout, for polling.
+    pub(super) async fn send_within<T: DeserializeOwned>(
         &self,
         wait_max: Duration,
-        path: &str,
+        call: Call<T>,
     ) -> Result<Said<T>, Failure> {
-        let call = self.call(Method::GET, path, String::new());
-        within(wait_max, call)
+        within(wait_max, self.call(call))
             .await
             .unwrap_or_else(|| Err(self.unreachable("no response")))
     }
 
-    /// Sends a mutating request and waits without a timeout.
-    pub(super) async fn change<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        body: String,
-    ) -> Result<Said<T>, Failure> {
-        self.call(method, path, body).await
-    }
-
-    async fn call<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        body: String,
-    ) -> Result<Said<T>, Failure> {
-        let (status, bytes) = self.exchange(method, path, body).await?;
+    async fn call<T: DeserializeOwned>(&self, call: Call<T>) -> Result<Said<T>, Failure> {
+        let body = call.body.map(|it| it.to_string()).unwrap_or_default();
+        let (status, bytes) = self.exchange(call.method, &call.path, body).await?;
         if status.is_success() {
             let document = serde_json::from_slice(&bytes)
                 .map_err(|error| self.unreachable(&format!("not a glidefs response ({error})")))?;
@@ -276,39 +268,9 @@ fn dirty_text(export: &ExportDocument) -> String {
     )
 }
 
-/// The URL path of an export, with the name percent-encoded.
-pub(super) fn export_path(name: &str, verb: &str) -> String {
-    format!("/api/exports/{}{verb}", escaped(name))
-}
-
-pub(super) fn snapshot_path(export: &str, name: &str) -> String {
-    export_path(export, &format!("/snapshots/{}", escaped(name)))
-}
-
-pub(super) fn salvage_path(id: &str, verb: &str) -> String {
-    format!("/api/salvage/{}{verb}", escaped(id))
-}
-
-pub(super) fn operation_path(id: &str) -> String {
-    format!("/api/operations/{}", escaped(id))
-}
-
-/// The URL path of a page of all stored exports: the first page, or the one after the name `after`.
-pub(super) fn stored_path(after: Option<&str>) -> String {
-    let after = after.map(|name| format!("&after={}", escaped(name)));
-    format!("/api/exports?stored=true{}", after.unwrap_or_default())
-}
-
-pub(super) fn escaped(name: &str) -> String {
-    let mut text = String::new();
-    for byte in name.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            text.push(char::from(byte));
-        } else {
-            text.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    text
+/// Sends one call, and turns an error response into a command failure.
+pub(super) fn request<T: DeserializeOwned>(remote: &Remote, call: Call<T>) -> Result<T, Failure> {
+    block_on(Client::new(remote)?.send(call))?.or_refused()
 }
 
 /// Runs a command's requests on a new single-threaded runtime.
@@ -378,14 +340,5 @@ mod tests {
             let failure = Client::new(&remote(api)).map(|_| ()).expect_err(api);
             assert_eq!(failure.code, 2, "{api}");
         }
-    }
-
-    #[test]
-    fn names_cannot_leave_their_place_in_the_path() {
-        assert_eq!(export_path("vm-a", ""), "/api/exports/vm-a");
-        assert_eq!(
-            export_path("../x y", "/drain"),
-            "/api/exports/..%2Fx%20y/drain"
-        );
     }
 }

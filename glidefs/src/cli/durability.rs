@@ -1,27 +1,19 @@
 //! `glidefs export durability`.
 
-use hyper::Method;
+use glidefs_client::Export;
 
 use super::Named;
-use super::client::{Client, block_on, export_path};
-use crate::control::{DurabilityDocument, DurabilityMode};
+use super::client::request;
+use crate::control::DurabilityMode;
 use crate::program::text::bytes_text;
 use crate::program::{Failure, output};
 
 pub(super) fn run(named: &Named, mode: Option<DurabilityMode>) -> Result<(), Failure> {
-    let (client, path) = (
-        Client::new(&named.remote)?,
-        export_path(&named.name, "/durability"),
-    );
-    let response = match mode {
-        Some(mode) => block_on(client.change(
-            Method::PUT,
-            &path,
-            serde_json::json!({ "durability": mode }).to_string(),
-        )),
-        None => block_on(client.look(&path)),
-    };
-    let state: DurabilityDocument = response?.or_refused()?;
+    let export = Export::named(&named.name);
+    let state = request(
+        &named.remote,
+        mode.map_or_else(|| export.durability(), |it| export.set_durability(it)),
+    )?;
     match (state.durability, &state.error) {
         _ if named.json => output::json(&state),
         (DurabilityMode::Local, _) => {

@@ -3,15 +3,16 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hyper::{Method, StatusCode};
-use serde::Serialize;
+use hyper::StatusCode;
+
+use glidefs_client::{Call, Export, IfJournalLost, Scope, server};
 
 use super::cached::run as run_cached;
-use super::client::{Client, Said, block_on, escaped, export_path, owner_text, stored_path};
+use super::client::{Client, Said, block_on, owner_text, request};
 use super::{ExportCommand, Named, Remote, gc, operation};
 use crate::control::{
-    AcceptLossDocument, DeleteQuery, ExportDocument, LimitsDocument, PrepareDocument,
-    PromoteDocument, PutDocument, WarmDocument, WarmState,
+    DeleteQuery, ExportDocument, LimitsDocument, PrepareDocument, PromoteDocument, PutDocument,
+    WarmDocument, WarmState,
 };
 use crate::program::text::{bytes_text, duration_text, table};
 use crate::program::{Failure, output};
@@ -24,10 +25,10 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
         ExportCommand::List { remote, all, json } => print_list(&listed(&remote, all)?, json),
         ExportCommand::Get(named) => get(&named)?,
         ExportCommand::Durability { named, mode } => super::durability::run(&named, mode)?,
-        ExportCommand::Detach(named) => change(&named, Method::POST, "/detach", String::new())?,
+        ExportCommand::Detach(named) => change(&named, Export::detach)?,
         ExportCommand::Cached { remote, name, json } => run_cached(&remote, name.as_deref(), json)?,
         ExportCommand::Forks { of, json } => return super::fork::tree(&of, json),
-        ExportCommand::Drain(named) => change(&named, Method::POST, "/drain", String::new())?,
+        ExportCommand::Drain(named) => change(&named, Export::drain)?,
         ExportCommand::Delete {
             named,
             accept_loss,
@@ -49,7 +50,9 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
             named,
             kept_seq,
             without_journal,
-        } => accept_loss(&named, kept_seq, without_journal)?,
+        } => change(&named, |it| {
+            it.accept_loss(kept_seq, journal(without_journal))
+        })?,
         ExportCommand::Prepare { named, warm_bytes } => prepare(&named, warm_bytes)?,
         ExportCommand::Promote {
             named,
@@ -67,8 +70,8 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
                 min_epoch,
                 min_seq,
             };
-            let path = format!("/promote{}", journal_query(without_journal));
-            change(&named, Method::POST, &path, json(&wanted))?;
+            let journal = journal(without_journal);
+            change(&named, |it| it.promote(&wanted, Scope::Group, journal))?;
         }
         ExportCommand::Grow { named, size_gb } => grow(&named, size_gb)?,
         ExportCommand::Create { named, size_gb } => create(&named, size_gb)?,
@@ -90,21 +93,10 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn accept_loss(named: &Named, kept_seq: u64, without_journal: bool) -> Result<(), Failure> {
-    let path = format!("/accept-loss{}", journal_query(without_journal));
-    change(
-        named,
-        Method::POST,
-        &path,
-        json(&AcceptLossDocument { kept_seq }),
-    )
-}
-
-fn journal_query(without_journal: bool) -> &'static str {
-    if without_journal {
-        "?without_journal=true"
-    } else {
-        ""
+fn journal(without_journal: bool) -> IfJournalLost {
+    match without_journal {
+        true => IfJournalLost::Continue,
+        false => IfJournalLost::Refuse,
     }
 }
 
@@ -117,9 +109,10 @@ fn print_list(exports: &[ExportDocument], json: bool) {
 }
 
 fn get(named: &Named) -> Result<(), Failure> {
-    let client = Client::new(&named.remote)?;
-    let said = block_on(client.look(&export_path(&named.name, "")))?;
-    show(named, &said.or_refused()?);
+    show(
+        named,
+        &request(&named.remote, Export::named(&named.name).get())?,
+    );
     Ok(())
 }
 
@@ -129,8 +122,7 @@ fn listed(remote: &Remote, all: bool) -> Result<Vec<ExportDocument>, Failure> {
     if all {
         return block_on(list_all(&client));
     }
-    let said: Said<Vec<ExportDocument>> = block_on(client.look("/api/exports"))?;
-    said.or_refused()
+    request(remote, server::exports())
 }
 
 /// Page by page, until one is empty.
@@ -138,8 +130,10 @@ async fn list_all(client: &Client<'_>) -> Result<Vec<ExportDocument>, Failure> {
     let mut exports: Vec<ExportDocument> = Vec::new();
     for _page in 0..PAGES_MAX {
         let after = exports.last().map(|export| export.name.as_str());
-        let said: Said<Vec<ExportDocument>> = client.look(&stored_path(after)).await?;
-        let page = said.or_refused()?;
+        let page = client
+            .send(server::stored_exports(after))
+            .await?
+            .or_refused()?;
         if page.is_empty() {
             exports.retain(|export| export.role != "deleted");
             exports.sort_by(|a, b| a.name.cmp(&b.name));
@@ -156,7 +150,7 @@ async fn list_all(client: &Client<'_>) -> Result<Vec<ExportDocument>, Failure> {
 
 fn prepare(named: &Named, warm_bytes: Option<u64>) -> Result<(), Failure> {
     let wanted = PrepareDocument { warm_bytes };
-    change(named, Method::POST, "/prepare", json(&wanted))
+    change(named, |it| it.prepare(&wanted))
 }
 
 fn limit(named: &Named, limits: LimitsDocument) -> Result<(), Failure> {
@@ -164,7 +158,7 @@ fn limit(named: &Named, limits: LimitsDocument) -> Result<(), Failure> {
         size_gb: None,
         limits: Some(limits),
     };
-    change(named, Method::PUT, "", json(&wanted))
+    change(named, |it| it.put(&wanted))
 }
 
 fn grow(named: &Named, size_gb: f64) -> Result<(), Failure> {
@@ -174,7 +168,7 @@ fn grow(named: &Named, size_gb: f64) -> Result<(), Failure> {
             named.name
         )));
     }
-    change(named, Method::PUT, "", sized(size_gb))
+    change(named, |it| it.set_size(size_gb))
 }
 
 fn create(named: &Named, size_gb: f64) -> Result<(), Failure> {
@@ -186,7 +180,7 @@ fn create(named: &Named, size_gb: f64) -> Result<(), Failure> {
             bytes_text(found.size_bytes)
         )));
     }
-    change(named, Method::PUT, "", sized(size_gb))
+    change(named, |it| it.set_size(size_gb))
 }
 
 /// A size on the command line.
@@ -196,45 +190,22 @@ pub(super) fn gib(text: &str) -> Result<f64, String> {
         .ok_or_else(|| "expected a number of GiB above 0, such as 20 or 0.5".to_owned())
 }
 
-fn sized(size_gb: f64) -> String {
-    json(&PutDocument {
-        size_gb: Some(size_gb),
-        limits: None,
-    })
-}
-
 fn delete(named: &Named, how: &DeleteQuery, waits: bool) -> Result<ExitCode, Failure> {
-    let query = delete_query(how);
     if how.purge {
         let client = Client::new(&named.remote)?;
-        let path = export_path(&named.name, &query);
-        let path = (Method::DELETE, path.as_str());
-        let purged = operation::run(&client, path, String::new(), waits);
+        let purged = operation::run(&client, Export::named(&named.name).purge(how), waits);
         return gc::show(&block_on(purged)?, named.json);
     }
-    change(named, Method::DELETE, &query, String::new())?;
+    change(named, |it| it.delete(how))?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn delete_query(how: &DeleteQuery) -> String {
-    let mut query = format!("?accept_loss={}&purge={}", how.accept_loss, how.purge);
-    for (key, value) in [("request_id", &how.request_id), ("volume", &how.volume)] {
-        if let Some(value) = value {
-            query.push_str(&format!("&{key}={}", escaped(value)));
-        }
-    }
-    query
-}
-
-/// Serializes a request body.
-fn json(document: &impl Serialize) -> String {
-    serde_json::to_string(document).expect("our documents are JSON")
-}
-
-fn change(named: &Named, method: Method, verb: &str, body: String) -> Result<(), Failure> {
+fn change<'a>(
+    named: &'a Named,
+    call: impl FnOnce(Export<'a>) -> Call<ExportDocument>,
+) -> Result<(), Failure> {
     let client = Client::new(&named.remote)?;
-    let path = export_path(&named.name, verb);
-    let asked = client.change(method, &path, body);
+    let asked = client.send(call(Export::named(&named.name)));
     let said = block_on(operation::watched(&client, &named.name, asked))?;
     show(named, &said.or_refused()?);
     Ok(())
@@ -243,7 +214,7 @@ fn change(named: &Named, method: Method, verb: &str, body: String) -> Result<(),
 /// The export, if the server knows it.
 fn find(named: &Named) -> Result<Option<ExportDocument>, Failure> {
     let client = Client::new(&named.remote)?;
-    match block_on(client.look(&export_path(&named.name, "")))? {
+    match block_on(client.send(Export::named(&named.name).get()))? {
         Said::Yes(export) => Ok(Some(export)),
         Said::No(refusal) if refusal.status == StatusCode::NOT_FOUND => Ok(None),
         Said::No(refusal) => Err(refusal.into_failure()),

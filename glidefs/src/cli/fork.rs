@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use serde::Serialize;
 
-use super::client::{Client, Said, block_on, export_path};
+use glidefs_client::Export;
+
+use super::client::{Client, Said, block_on, request};
 use super::{ForkArguments, Of};
 use crate::control::{ForkDocument, ForkWait, ForkedDocument, MakeForkDocument};
 use crate::program::text::{bytes_text, table};
@@ -33,11 +35,7 @@ pub(super) fn run(arguments: ForkArguments) -> Result<ExitCode, Failure> {
         request_id,
         wait: live.then_some(ForkWait::Local),
     };
-    let body = serde_json::to_string(&wanted).expect("our documents are JSON");
-    let client = Client::new(&of.remote)?;
-    let path = export_path(&parent, "/fork");
-    let said: Said<ForkDocument> = block_on(client.change(Method::POST, &path, body))?;
-    let fork = said.or_refused()?;
+    let fork = request(&of.remote, Export::named(&parent).fork(&wanted))?;
     if json {
         output::json(&fork);
     } else {
@@ -113,10 +111,8 @@ async fn grown(client: &Client<'_>, root: &str) -> Result<Tree, Failure> {
 async fn direct_forks(client: &Client<'_>, name: &str) -> Result<Said<Forks>, Failure> {
     let mut forks: Vec<ForkedDocument> = Vec::new();
     loop {
-        let after = forks.last().map_or("", |fork| fork.id.as_str());
-        let path = export_path(name, &format!("/forks?after={after}"));
-        let said: Said<Vec<ForkedDocument>> = client.look(&path).await?;
-        let page = match said {
+        let after = forks.last().map(|fork| fork.id.as_str());
+        let page = match client.send(Export::named(name).forks(after)).await? {
             Said::Yes(page) => page,
             Said::No(refusal) => return Ok(Said::No(refusal)),
         };

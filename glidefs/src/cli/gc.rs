@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
-use hyper::Method;
+use glidefs_client::{Export, server};
 
-use super::client::{Client, Said, block_on, operation_path};
+use super::client::{Client, block_on, request};
 use super::{GcCommand, operation};
 use crate::control::{
     CollectedDocument, GcDocument, OperationDocument, OperationState, SpaceDocument,
@@ -30,25 +30,22 @@ pub(super) fn run(command: GcCommand) -> Result<ExitCode, Failure> {
                 flatten,
                 request_id,
             };
-            let body = serde_json::to_string(&wanted).expect("our documents are JSON");
-            let path = (Method::POST, "/api/gc");
-            let operation = block_on(operation::run(&client, path, body, !no_wait))?;
+            let operation = block_on(operation::run(
+                &client,
+                server::collect_garbage(&wanted),
+                !no_wait,
+            ))?;
             show(&operation, json)
         }
         GcCommand::Show { id, remote, json } => {
-            let client = Client::new(&remote)?;
-            let said: Said<OperationDocument> = block_on(client.look(&operation_path(&id)))?;
-            show(&said.or_refused()?, json)
+            show(&request(&remote, server::operation(&id))?, json)
         }
         GcCommand::Usage {
             export,
             remote,
             json,
         } => {
-            let client = Client::new(&remote)?;
-            let said: Said<SpaceDocument> =
-                block_on(client.look(&super::client::export_path(&export, "/space")))?;
-            let space = said.or_refused()?;
+            let space = request(&remote, Export::named(&export).space())?;
             if json {
                 output::json(&space);
             } else {
@@ -57,9 +54,7 @@ pub(super) fn run(command: GcCommand) -> Result<ExitCode, Failure> {
             Ok(ExitCode::SUCCESS)
         }
         GcCommand::List { remote, json } => {
-            let client = Client::new(&remote)?;
-            let said: Said<Vec<OperationDocument>> = block_on(client.look("/api/operations"))?;
-            let all = said.or_refused()?;
+            let all = request(&remote, server::operations())?;
             if json {
                 output::json(&all);
             } else {

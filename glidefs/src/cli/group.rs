@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use hyper::Method;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
-use super::client::{Client, Said, block_on, escaped, export_path};
+use glidefs_client::{Call, Export, Group};
+
+use super::client::{Client, block_on, request};
 use super::{GroupCommand, OfGroup, Remote, gc, operation};
 use crate::control::{
-    ExportDocument, ForkGroupDocument, FormGroupDocument, GroupDocument, GroupSnapshotDocument,
-    OperationDocument, RestoreDocument, TakeSnapshotDocument,
+    ForkGroupDocument, FormGroupDocument, GroupDocument, GroupSnapshotDocument, OperationDocument,
+    RestoreDocument, TakeSnapshotDocument,
 };
-use crate::control::{RegroupDocument, RegroupedDocument};
+
 use crate::program::text::{bytes_text, table};
 use crate::program::{Failure, output};
 
@@ -29,9 +29,8 @@ pub(super) fn run(command: GroupCommand) -> Result<ExitCode, Failure> {
             request_id,
         } => make(&group, members, request_id, no_wait),
         GroupCommand::Show { group } => {
-            let client = Client::new(&group.remote)?;
-            let said: Said<GroupDocument> = block_on(client.look(&path(&group.group, "")))?;
-            tell(group.json, &said.or_refused()?, group_text);
+            let found = request(&group.remote, Group::named(&group.group).get())?;
+            tell(group.json, &found, group_text);
             Ok(ExitCode::SUCCESS)
         }
         GroupCommand::Set {
@@ -62,10 +61,14 @@ pub(super) fn run(command: GroupCommand) -> Result<ExitCode, Failure> {
                 before,
                 request_id,
             };
-            let path = path(&group.group, "/restore");
-            let path = (Method::POST, path.as_str());
+
             let done = format!("Restored all members of {0} to {0}@{name}", group.group);
-            finish(&group, path, body(&wanted), no_wait, &done)
+            finish(
+                &group,
+                Group::named(&group.group).restore(&wanted),
+                no_wait,
+                &done,
+            )
         }
         GroupCommand::Fork {
             group,
@@ -78,14 +81,12 @@ pub(super) fn run(command: GroupCommand) -> Result<ExitCode, Failure> {
             no_wait,
             request_id,
         } => {
-            let id = request_id.map(|id| format!("?request_id={}", escaped(&id)));
-            let path = path(&group.group, &id.unwrap_or_default());
             let done = format!(
                 "Dissolved group {}: its members are now independent volumes",
                 group.group
             );
-            let path = (Method::DELETE, path.as_str());
-            finish(&group, path, String::new(), no_wait, &done)
+            let call = Group::named(&group.group).dissolve(request_id.as_deref());
+            finish(&group, call, no_wait, &done)
         }
     }
 }
@@ -97,27 +98,12 @@ fn set(
     json: bool,
 ) -> Result<ExitCode, Failure> {
     let (first, with) = members.split_first().expect("the parser requires one");
-    let wanted = RegroupDocument {
-        with: with.to_vec(),
-        name,
-    };
-    let client = Client::new(remote)?;
-    let said: Said<RegroupedDocument> =
-        block_on(client.change(Method::PUT, &export_path(first, "/group"), body(&wanted)))?;
-    tell(json, &said.or_refused()?, |_| match with {
+    let regrouped = request(remote, Export::named(first).regroup(with.to_vec(), name))?;
+    tell(json, &regrouped, |_| match with {
         [] => format!("{first} is in no group"),
         _ => format!("{} are published together", members.join(", ")),
     });
     Ok(ExitCode::SUCCESS)
-}
-
-/// The URL path of a group, with the name percent-encoded.
-fn path(group: &str, verb: &str) -> String {
-    format!("/api/groups/{}{verb}", escaped(group))
-}
-
-fn body(wanted: &impl Serialize) -> String {
-    serde_json::to_string(wanted).expect("our documents are JSON")
 }
 
 /// Prints JSON or human-readable text.
@@ -132,13 +118,12 @@ fn tell<T: Serialize>(json: bool, document: &T, text: impl FnOnce(&T) -> String)
 /// Starts an operation and prints its outcome.
 fn finish(
     group: &OfGroup,
-    path: (Method, &str),
-    body: String,
+    call: Call<OperationDocument>,
     no_wait: bool,
     done: &str,
 ) -> Result<ExitCode, Failure> {
     let client = Client::new(&group.remote)?;
-    let operation = block_on(operation::run(&client, path, body, !no_wait))?;
+    let operation = block_on(operation::run(&client, call, !no_wait))?;
     if no_wait || group.json {
         return gc::show(&operation, group.json);
     }
@@ -167,18 +152,22 @@ fn make(
         request_id,
     };
     let client = Client::new(&group.remote)?;
-    let asked = (Method::POST, "/api/groups");
-    let operation = block_on(operation::run(&client, asked, body(&wanted), !no_wait))?;
+
+    let operation = block_on(operation::run(&client, Group::form(&wanted), !no_wait))?;
     if no_wait {
         return gc::show(&operation, group.json);
     }
     or_failed(&operation)?;
     // Look the group up by id, because names need not be unique.
-    let said: Said<ExportDocument> = block_on(client.look(&export_path(&first, "")))?;
-    let id = said.or_refused()?.group.map(|it| it.id);
+    let id = request(&group.remote, Export::named(&first).get())?
+        .group
+        .map(|it| it.id);
     let which = id.unwrap_or_else(|| group.group.clone());
-    let said: Said<GroupDocument> = block_on(client.look(&path(&which, "")))?;
-    tell(group.json, &said.or_refused()?, group_text);
+    tell(
+        group.json,
+        &request(&group.remote, Group::named(&which).get())?,
+        group_text,
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -192,10 +181,8 @@ fn list(remote: &Remote, json: bool) -> Result<ExitCode, Failure> {
 async fn list_all(client: &Client<'_>) -> Result<Vec<GroupDocument>, Failure> {
     let mut groups: Vec<GroupDocument> = Vec::new();
     for _page in 0..PAGES_MAX {
-        let after = groups.last().map_or("", |group| group.id.as_str());
-        let path = format!("/api/groups?after={}", escaped(after));
-        let said: Said<Vec<GroupDocument>> = client.look(&path).await?;
-        let page = said.or_refused()?;
+        let after = groups.last().map(|group| group.id.as_str());
+        let page = client.send(Group::list(after)).await?.or_refused()?;
         if page.is_empty() {
             // Hide groups whose creation was aborted.
             groups.retain(|group| group.state != "given-up");
@@ -211,15 +198,16 @@ async fn list_all(client: &Client<'_>) -> Result<Vec<GroupDocument>, Failure> {
 }
 
 fn list_snapshots(group: &OfGroup) -> Result<ExitCode, Failure> {
-    let path = path(&group.group, "/snapshots");
-    let snapshots: Vec<GroupSnapshotDocument> = look(&group.remote, &path)?;
+    let snapshots = request(&group.remote, Group::named(&group.group).snapshots())?;
     tell(group.json, &snapshots, |it| snapshots_text(it));
     Ok(ExitCode::SUCCESS)
 }
 
 fn take_snapshot(group: &OfGroup, wanted: TakeSnapshotDocument) -> Result<ExitCode, Failure> {
-    let path = path(&group.group, "/snapshots");
-    let taken: GroupSnapshotDocument = ask(&group.remote, &path, body(&wanted))?;
+    let taken = request(
+        &group.remote,
+        Group::named(&group.group).take_snapshot(&wanted),
+    )?;
     tell(group.json, &taken, snapshot_text);
     Ok(ExitCode::SUCCESS)
 }
@@ -241,7 +229,7 @@ fn fork(
         snapshot,
         request_id,
     };
-    let forked: GroupDocument = ask(&group.remote, &path(which, "/fork"), body(&wanted))?;
+    let forked = request(&group.remote, Group::named(which).fork(&wanted))?;
     tell(group.json, &forked, group_text);
     Ok(ExitCode::SUCCESS)
 }
@@ -262,18 +250,6 @@ fn forks_of(members: &[String]) -> Result<BTreeMap<String, String>, Failure> {
         }
     }
     Ok(forks)
-}
-
-fn look<T: DeserializeOwned>(remote: &Remote, path: &str) -> Result<T, Failure> {
-    let client = Client::new(remote)?;
-    let said: Said<T> = block_on(client.look(path))?;
-    said.or_refused()
-}
-
-fn ask<T: DeserializeOwned>(remote: &Remote, path: &str, body: String) -> Result<T, Failure> {
-    let client = Client::new(remote)?;
-    let said: Said<T> = block_on(client.change(Method::POST, path, body))?;
-    said.or_refused()
 }
 
 fn list_text(groups: &[GroupDocument]) -> String {

@@ -10,14 +10,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use glidefs_doors::image::{self, Format, Location};
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::client::{Client, Said, block_on, export_path, snapshot_path};
+use glidefs_client::{Call, Export};
+
+use super::client::{Client, Said, block_on, request};
 use super::{ConfigArgument, Remote};
 use crate::config::Environment;
-use crate::control::ExportDocument;
+use crate::control::DeleteQuery;
 use crate::program::text::bytes_text;
 use crate::program::{Failure, config_file, output};
 
@@ -38,13 +40,21 @@ pub(super) struct Transfer {
 }
 
 impl Transfer {
+    /// The request for the export, or for the snapshot in `EXPORT@SNAPSHOT`.
+    fn lookup(&self) -> Call<Value> {
+        match self.export.split_once('@') {
+            Some((export, snapshot)) => Export::named(export).snapshot(snapshot).returning(),
+            None => Export::named(&self.export).get().returning(),
+        }
+    }
+
     pub(super) fn import(&self, environment: &Environment) -> Result<ExitCode, Failure> {
         let (remote, socket) = self.server(environment)?;
-        let (client, path) = (Client::new(&remote)?, export_path(&self.export, ""));
+        let (client, export) = (Client::new(&remote)?, Export::named(&self.export));
         let file = File::open(&self.file).map_err(|error| self.bad_file(&error))?;
         let (format, size_bytes) =
             image::inspect(&file, self.format).map_err(|error| self.bad_file(&error))?;
-        match block_on(client.look::<ExportDocument>(&path))? {
+        match block_on(client.send(export.get()))? {
             Said::No(refusal) if refusal.status != StatusCode::NOT_FOUND => {
                 return Err(refusal.into_failure());
             }
@@ -52,27 +62,26 @@ impl Transfer {
             _ => {}
         }
         let progress = progress()?;
-        let size = json!({"size_gb": size_bytes as f64 / f64::from(1 << 30)}).to_string();
-        let created: ExportDocument =
-            block_on(client.change(Method::PUT, &path, size))?.or_refused()?;
+        let created = request(
+            &remote,
+            export.set_size(size_bytes as f64 / f64::from(1 << 30)),
+        )?;
         // Another client may have created it meanwhile.
         if created.clients > 0 || created.last_seq > 0 || created.parent.is_some() {
             return Err(self.exists());
         }
-        let request = |method, rest: &str| {
-            block_on(client.change::<Value>(method, &format!("{path}{rest}"), String::new()))?
-                .or_refused()
-        };
+
         if let Err(error) = image::import(
             &file,
             format,
             Location::Export(&socket, &self.export),
             progress,
         ) {
-            let outcome = match request(
-                Method::DELETE,
-                &format!("?purge=true&volume={}", created.volume),
-            ) {
+            let how = DeleteQuery {
+                volume: Some(created.volume),
+                ..DeleteQuery::default()
+            };
+            let outcome = match request(&remote, export.purge(&how)) {
                 Ok(_) => "The incomplete export is being deleted".to_owned(),
                 Err(_) => format!(
                     "Delete the incomplete export with `glidefs export delete {} --purge`",
@@ -82,7 +91,7 @@ impl Transfer {
             return Err(Failure::refused(format!("{error}. {outcome}")));
         }
         output::notice("Uploading to the store …");
-        request(Method::POST, "/drain").map_err(|why| {
+        request(&remote, export.drain()).map_err(|why| {
             Failure::refused(format!(
                 "the image is in the cache, and its upload continues: {why}"
             ))
@@ -121,11 +130,7 @@ impl Transfer {
         }
         let (remote, socket) = self.server(environment)?;
         // Connecting to a mistyped name could create an export.
-        let path = self.export.split_once('@').map_or_else(
-            || export_path(&self.export, ""),
-            |(export, it)| snapshot_path(export, it),
-        );
-        let look = || block_on(Client::new(&remote)?.look::<Value>(&path))?.or_refused();
+        let look = || request(&remote, self.lookup());
         let source = look()?;
         if source["clients"].as_u64() > Some(0) {
             return Err(Failure::refused(format!(

@@ -10,10 +10,11 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hyper::Method;
 use serde::Serialize;
 
-use super::client::{Client, block_on, export_path, within};
+use glidefs_client::Export;
+
+use super::client::{Client, block_on, within};
 use super::{ConfigArgument, KeyCommand, NewSlot, Remote};
 use crate::config::{Environment, FullConfig, Secret};
 use crate::control::{DataKeyDocument, RenewDataDocument};
@@ -142,10 +143,9 @@ fn ask_owner(
 ) -> Result<DataKeyDocument, Failure> {
     let remote = Remote::local(config);
     let client = Client::new(&remote)?;
-    let path = export_path(name, "/renew-data");
-    let body = serde_json::to_string(wanted).expect("our documents are JSON");
+
     let asking = async {
-        let mut answer = pin!(client.change::<DataKeyDocument>(Method::POST, &path, body));
+        let mut answer = pin!(client.send(Export::named(name).renew_data_key(wanted)));
         loop {
             if let Some(said) = within(WORD_EVERY, answer.as_mut()).await {
                 return said;

@@ -3,11 +3,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use hyper::Method;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 
-use super::client::{Client, Said, export_path, operation_path, within};
-use crate::control::{ExportDocument, OperationDocument, OperationState};
+use glidefs_client::{Call, Export, server};
+
+use super::client::{Client, Said, within};
+use crate::control::{OperationDocument, OperationState};
 use crate::program::text::bytes_text;
 use crate::program::{Failure, output};
 
@@ -19,12 +20,10 @@ const SHOW_AFTER: Duration = Duration::from_millis(700);
 /// Starts an operation and, if `waits` is set, polls it until it ends.
 pub(super) async fn run(
     client: &Client<'_>,
-    (method, path): (Method, &str),
-    body: String,
+    call: Call<OperationDocument>,
     waits: bool,
 ) -> Result<OperationDocument, Failure> {
-    let said: Said<OperationDocument> = client.change(method, path, body).await?;
-    let mut operation = said.or_refused()?;
+    let mut operation = client.send(call).await?.or_refused()?;
     if !waits {
         return Ok(operation);
     }
@@ -34,8 +33,10 @@ pub(super) async fn run(
         bar.set_message(operation.at.clone());
         // Sleep.
         within(LOOK_EVERY, std::future::pending::<()>()).await;
-        let said: Said<OperationDocument> = client.look(&operation_path(&operation.id)).await?;
-        operation = said.or_refused()?;
+        operation = client
+            .send(server::operation(&operation.id))
+            .await?
+            .or_refused()?;
     }
     bar.finish_and_clear();
     Ok(operation)
@@ -60,8 +61,7 @@ async fn show_dirty(client: &Client<'_>, name: &str) -> Infallible {
     within(SHOW_AFTER, std::future::pending::<()>()).await;
     let bar = waiting(String::new());
     loop {
-        let looked: Result<Said<ExportDocument>, Failure> =
-            client.look(&export_path(name, "")).await;
+        let looked = client.send(Export::named(name).get()).await;
         // Ignore errors: the response to `change` reports them.
         if let Ok(Said::Yes(export)) = looked {
             let left = bytes_text(export.dirty_bytes);

@@ -11,8 +11,10 @@ use std::process::ExitCode;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
+use glidefs_client::server;
+
 use super::SalvageCommand;
-use super::client::{Client, Said, block_on, salvage_path};
+use super::client::{Client, block_on, request};
 use crate::control::{SalvageDocument, SalvageKind, SalvageRange, SalvageRanges};
 use crate::program::text::{bytes_text, table};
 use crate::program::{Failure, output};
@@ -23,9 +25,7 @@ const PIECE_BYTES: u64 = 1 << 20;
 pub(super) fn run(command: SalvageCommand) -> Result<ExitCode, Failure> {
     match command {
         SalvageCommand::List { remote, json } => {
-            let client = Client::new(&remote)?;
-            let said: Said<Vec<SalvageDocument>> = block_on(client.look("/api/salvage"))?;
-            let found = said.or_refused()?;
+            let found = request(&remote, server::salvage())?;
             if json {
                 output::json(&found);
             } else if found.is_empty() {
@@ -68,9 +68,10 @@ async fn all_ranges(client: &Client<'_>, id: &str) -> Result<SalvageRanges, Fail
     let mut from = 0;
     let mut ranges = Vec::new();
     loop {
-        let path = salvage_path(id, &format!("?from={from}"));
-        let said: Said<SalvageRanges> = client.look(&path).await?;
-        let page = said.or_refused()?;
+        let page = client
+            .send(server::salvage_ranges(id, from))
+            .await?
+            .or_refused()?;
         ranges.extend(page.ranges);
         match page.next {
             // Stop if the server does not advance, so that the loop ends.
@@ -99,8 +100,9 @@ async fn export(client: &Client<'_>, id: &str, to: &Path) -> Result<SalvageRange
     let bar = progress(data().map(|it| it.len).sum());
     for range in data() {
         for piece in pieces(range) {
-            let path = salvage_path(id, &format!("/data?at={}&len={}", piece.at, piece.len));
-            let bytes = client.bytes(&path).await?;
+            let bytes = client
+                .bytes(server::salvage_data(id, piece.at, piece.len))
+                .await?;
             if u64::try_from(bytes.len()) != Ok(piece.len) {
                 let text = format!(
                     "the server returned {} bytes, expected {}",

@@ -2,21 +2,22 @@
 
 use std::process::ExitCode;
 
-use hyper::Method;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
-use super::client::{Client, Said, block_on, export_path, snapshot_path};
-use super::{Remote, SnapshotCommand, operation};
-use crate::control::{ExportDocument, RestoreDocument, SnapshotDocument, TakeSnapshotDocument};
+use glidefs_client::{Export, Scope};
+
+use super::client::{Client, block_on, request};
+use super::{SnapshotCommand, operation};
+use crate::control::{
+    ExportDocument, PruneQuery, RestoreDocument, SnapshotDocument, TakeSnapshotDocument,
+};
 use crate::program::text::{bytes_text, table};
 use crate::program::{Failure, output};
 
 pub(super) fn run(command: SnapshotCommand) -> Result<ExitCode, Failure> {
     match command {
         SnapshotCommand::List { of, json } => {
-            let path = export_path(&of.export, "/snapshots");
-            let snapshots: Vec<SnapshotDocument> = look(&of.remote, &path)?;
+            let snapshots = request(&of.remote, Export::named(&of.export).snapshots())?;
             tell(json, &snapshots, |it| list_text(it));
         }
         SnapshotCommand::Take {
@@ -26,12 +27,14 @@ pub(super) fn run(command: SnapshotCommand) -> Result<ExitCode, Failure> {
             json,
         } => {
             let wanted = TakeSnapshotDocument { name, request_id };
-            let path = export_path(&of.export, "/snapshots");
-            let taken = ask(&of.remote, Method::POST, &path, body(&wanted))?;
+            let taken = request(
+                &of.remote,
+                Export::named(&of.export).take_snapshot(&wanted, Scope::Group),
+            )?;
             tell(json, &taken, snapshot_text);
         }
         SnapshotCommand::Get { of, name, json } => {
-            let found = look(&of.remote, &snapshot_path(&of.export, &name))?;
+            let found = request(&of.remote, Export::named(&of.export).snapshot(&name))?;
             tell(json, &found, snapshot_text);
         }
         SnapshotCommand::Restore {
@@ -47,9 +50,9 @@ pub(super) fn run(command: SnapshotCommand) -> Result<ExitCode, Failure> {
                 before,
                 request_id,
             };
-            let path = export_path(&of.export, "/restore");
+
             let client = Client::new(&of.remote)?;
-            let asked = client.change(Method::POST, &path, body(&wanted));
+            let asked = client.send(Export::named(&of.export).restore(&wanted));
             let restored = block_on(operation::watched(&client, &of.export, asked))?;
             let restored = restored.or_refused()?;
             tell(json, &restored, |it: &ExportDocument| {
@@ -63,48 +66,25 @@ pub(super) fn run(command: SnapshotCommand) -> Result<ExitCode, Failure> {
             named,
             json,
         } => {
-            let path = prune_path(&of.export, keep, older_than_s, named);
-            let gone: Vec<SnapshotDocument> =
-                ask(&of.remote, Method::DELETE, &path, String::new())?;
+            let how = PruneQuery {
+                named,
+                keep,
+                older_than_s,
+            };
+            let gone = request(&of.remote, Export::named(&of.export).prune_snapshots(how))?;
             tell(json, &gone, |it| gone_text(it));
         }
         SnapshotCommand::Delete { of, name, json } => {
-            let path = snapshot_path(&of.export, &name);
-            let gone = ask(&of.remote, Method::DELETE, &path, String::new())?;
+            let gone = request(
+                &of.remote,
+                Export::named(&of.export).delete_snapshot(&name, Scope::Group),
+            )?;
             tell(json, &gone, |it: &SnapshotDocument| {
                 format!("Deleted {}@{}", it.export, it.name)
             });
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn prune_path(export: &str, keep: Option<usize>, older_than_s: Option<u64>, named: bool) -> String {
-    let keep = keep.map(|keep| format!("keep={keep}"));
-    let age = older_than_s.map(|age| format!("older_than_s={age}"));
-    let named = named.then(|| "named=true".to_owned());
-    let query: Vec<String> = keep.into_iter().chain(age).chain(named).collect();
-    export_path(export, &format!("/snapshots?{}", query.join("&")))
-}
-
-fn body(wanted: &impl Serialize) -> String {
-    serde_json::to_string(wanted).expect("our documents are JSON")
-}
-
-fn look<T: DeserializeOwned>(remote: &Remote, path: &str) -> Result<T, Failure> {
-    let client = Client::new(remote)?;
-    let said: Said<T> = block_on(client.look(path))?;
-    said.or_refused()
-}
-
-fn ask<T: DeserializeOwned>(
-    remote: &Remote,
-    method: Method,
-    path: &str,
-    body: String,
-) -> Result<T, Failure> {
-    let client = Client::new(remote)?;
-    block_on(client.change(method, path, body))?.or_refused()
 }
 
 /// Prints JSON or human-readable text.

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use glidefs_client::server;
+
 use super::Remote;
-use super::client::{Client, Said, block_on};
+use super::client::{Client, block_on};
 use crate::control::{ExportDocument, ServerDocument};
 use crate::program::text::{bytes_text, duration_text, table};
 use crate::program::{Failure, output};
@@ -74,8 +76,8 @@ pub(super) fn run(remote: &Remote, as_json: bool) -> Result<ExitCode, Failure> {
 }
 
 async fn ask(client: &Client<'_>) -> Result<Answer, Failure> {
-    let server: Said<ServerDocument> = client.look("/api/server").await?;
-    let exports: Said<Vec<ExportDocument>> = client.look("/api/exports").await?;
+    let server = client.send(server::status()).await?;
+    let exports = client.send(server::exports()).await?;
     Ok(judge(&server.or_refused()?, exports.or_refused()?))
 }
 

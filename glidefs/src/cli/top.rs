@@ -15,13 +15,14 @@ use std::time::Duration;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
+use glidefs_client::server;
+
 use super::Remote;
 use super::client::{Client, block_on};
 use crate::control::MetersDocument;
 use crate::program::{Failure, output};
 use model::{Choice, Key, Then, View};
 
-const METERS: &str = "/api/metrics";
 /// Bounds of the refresh interval.
 const EVERY_MIN_MS: u64 = 100;
 const EVERY_MAX_MS: u64 = 3_600_000;
@@ -50,7 +51,7 @@ pub(super) fn run(remote: &Remote, every_ms: u64, shown: Shown) -> Result<ExitCo
 fn look(client: &Client<'_>) -> Result<MetersDocument, Failure> {
     block_on(async {
         client
-            .look_within(LOOK_WAIT_MAX, METERS)
+            .send_within(LOOK_WAIT_MAX, server::metrics().returning())
             .await?
             .or_refused()
     })

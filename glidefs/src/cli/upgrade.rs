@@ -3,13 +3,14 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hyper::Method;
 use serde::Serialize;
+
+use glidefs_client::server;
 
 use super::Remote;
 use super::client::{Client, Said, block_on, within};
 use super::operation::waiting;
-use crate::api::{HealthDocument, UpgradeDocument};
+
 use crate::program::{Failure, output};
 
 /// Poll interval while waiting for the new process.
@@ -39,10 +40,8 @@ pub(super) fn run(remote: &Remote, as_json: bool) -> Result<ExitCode, Failure> {
 }
 
 async fn upgrade(client: &Client<'_>) -> Result<Upgraded, Failure> {
-    let before: Said<HealthDocument> = client.look("/healthz").await?;
-    let before = before.or_refused()?;
-    let path = "/api/upgrade";
-    let said = client.change::<UpgradeDocument>(Method::POST, path, String::new());
+    let before = client.send(server::health()).await?.or_refused()?;
+    let said = client.send(server::upgrade());
     // On a busy host the process may be replaced before it sends its response. `/healthz` then shows the outcome.
     let (wanted, lost) = match said.await {
         Ok(said) => (said.or_refused()?.upgrades, None),
@@ -51,7 +50,7 @@ async fn upgrade(client: &Client<'_>) -> Result<Upgraded, Failure> {
     let bar = waiting("waiting for the new server".to_owned());
     for _look in 0..LOOKS_MAX {
         // The API is briefly unreachable, so ignore errors.
-        let now = client.look_within::<HealthDocument>(LOOK_EVERY, "/healthz");
+        let now = client.send_within(LOOK_EVERY, server::health());
         if let Ok(Said::Yes(now)) = now.await {
             if now.upgrades >= wanted {
                 bar.finish_and_clear();

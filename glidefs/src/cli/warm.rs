@@ -4,12 +4,13 @@ use std::ops::Range;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hyper::Method;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
+use glidefs_client::Export;
+
 use super::WarmArguments;
-use super::client::{Client, Said, block_on, export_path, within};
-use crate::control::{ExportDocument, WarmDocument, WarmState, WarmUpDocument};
+use super::client::{Client, block_on, within};
+use crate::control::{WarmDocument, WarmState, WarmUpDocument};
 use crate::program::text::bytes_text;
 use crate::program::{Failure, output};
 
@@ -23,9 +24,9 @@ pub(super) fn run(arguments: &WarmArguments) -> Result<ExitCode, Failure> {
         to: arguments.range.as_ref().map(|range| range.end),
         bytes: arguments.bytes,
     };
-    let body = serde_json::to_string(&wanted).expect("our documents are JSON");
+
     let client = Client::new(&named.remote)?;
-    let warm = block_on(warmed(&client, &named.name, body))?;
+    let warm = block_on(warmed(&client, &named.name, &wanted))?;
     if named.json {
         output::json(&warm);
     } else {
@@ -38,9 +39,12 @@ pub(super) fn run(arguments: &WarmArguments) -> Result<ExitCode, Failure> {
 }
 
 /// Starts the warm-up and polls until it ends.
-async fn warmed(client: &Client<'_>, name: &str, body: String) -> Result<WarmDocument, Failure> {
-    let path = export_path(name, "/warm");
-    let mut said: Said<ExportDocument> = client.change(Method::POST, &path, body).await?;
+async fn warmed(
+    client: &Client<'_>,
+    name: &str,
+    wanted: &WarmUpDocument,
+) -> Result<WarmDocument, Failure> {
+    let mut said = client.send(Export::named(name).warm(wanted)).await?;
     let bar = progress();
     loop {
         let warm = said.or_refused()?.warm;
@@ -56,7 +60,7 @@ async fn warmed(client: &Client<'_>, name: &str, body: String) -> Result<WarmDoc
         bar.set_position(warm.bytes);
         // Sleep.
         within(LOOK_EVERY, std::future::pending::<()>()).await;
-        said = client.look(&export_path(name, "")).await?;
+        said = client.send(Export::named(name).get()).await?;
     }
 }
 

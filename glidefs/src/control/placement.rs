@@ -1,10 +1,8 @@
 //! Requests and responses that an orchestrator uses to place VMs.
 
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-
 use super::{
-    AcceptLossDocument, DurabilityDocument, DurabilityMode, ExportDocument, PromoteDocument, Reply,
+    AcceptLossDocument, CachedDocument, ConfirmDocument, DurabilityDocument, DurabilityMode,
+    ExportDocument, GuestDocument, PromoteDocument, Reply,
 };
 
 #[derive(Debug)]
@@ -49,36 +47,4 @@ impl PlacementRequest {
             | Self::Durability(name, ..) => name.split('@').next(),
         }
     }
-}
-
-/// How much of a volume this node can read without the store. All figures are estimates from a sample.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
-#[non_exhaustive]
-pub struct CachedDocument {
-    pub name: String,
-    /// Bytes that hold data, including those shared with ancestors. Holes do not count.
-    pub data_bytes: u64,
-    pub cached_bytes: u64,
-    /// The boot working set, and the cached part of it.
-    pub boot_bytes: u64,
-    pub boot_cached_bytes: u64,
-    /// `cached_bytes`, with the boot working set counted four times.
-    pub weighted_bytes: u64,
-}
-
-/// The placement generation at which the caller believes that this node owns a volume.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct ConfirmDocument {
-    pub generation: u64,
-}
-
-/// A volume that is attached to a running VM has a newer generation than the one that the VM's UID derives from.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct GuestDocument {
-    /// The volume's generation. Under any other, this has no effect.
-    pub generation: u64,
-    pub guest_generation: u64,
 }

@@ -196,10 +196,9 @@ impl<W: World> Journal<W> {
     }
 
     pub(crate) fn document(&self) -> DurabilityDocument {
-        DurabilityDocument {
-            durability: self.mode(),
-            ..self.state.borrow().clone()
-        }
+        let mut document = self.state.borrow().clone();
+        document.durability = self.mode();
+        document
     }
 
     /// Called for each write, in log order.

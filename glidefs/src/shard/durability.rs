@@ -34,11 +34,9 @@ pub(super) async fn get<W: World>(
     check_seen(&found.seen)?;
     let volume = found.volume.ok_or_else(|| no_export(name))?;
     let durability = registry.context().journal.mode_of(&[volume]);
-    Ok(DurabilityDocument {
-        name: name.to_owned(),
-        durability,
-        ..DurabilityDocument::default()
-    })
+    let mut document = DurabilityDocument::default();
+    (document.name, document.durability) = (name.to_owned(), durability);
+    Ok(document)
 }
 
 /// Applies to the export's whole group, and returns once the root records it.
@@ -70,8 +68,7 @@ pub(super) async fn set<W: World>(
 
 fn document<W: World>(export: &Export<W>) -> DurabilityDocument {
     let state = export.journal.get().map(|(journal, _)| journal.document());
-    DurabilityDocument {
-        name: export.name().to_owned(),
-        ..state.unwrap_or_default()
-    }
+    let mut document = state.unwrap_or_default();
+    document.name = export.name().to_owned();
+    document
 }

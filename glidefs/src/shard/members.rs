@@ -42,7 +42,7 @@ pub(super) async fn perform<W: World>(registry: &Registry<W>, name: &str, reques
         MemberRequest::Regroup(wanted, reply) => {
             match Box::pin(Regrouping::plan(registry, name, wanted)).await {
                 Ok(Some(regrouping)) => Box::pin(regrouping.run(reply)).await,
-                outcome => send(reply, outcome.map(|_| RegroupedDocument { changed: false })),
+                outcome => send(reply, outcome.map(|_| RegroupedDocument::UNCHANGED)),
             }
         }
         MemberRequest::Promote(how, reply) => {
@@ -157,9 +157,7 @@ impl<'a, W: World> Regrouping<'a, W> {
             let (is_released, mut must_retry) = (released.is_ok(), is_transient(&outcome));
             send(
                 reply,
-                released
-                    .and(outcome)
-                    .map(|()| RegroupedDocument { changed: true }),
+                released.and(outcome).map(|()| RegroupedDocument::CHANGED),
             );
             while must_retry && self.exports.iter().any(|it| it.clients.count() > 0) {
                 context.world.sleep(RETRY_INTERVAL).await;

@@ -41,29 +41,20 @@ async fn measure<W: World>(
             Some(fork) => fork.stored_bytes().await?,
             None => 0,
         };
-        Ok::<_, VolumeError>(HolderDocument {
-            name,
-            held_bytes,
-            own_bytes,
-        })
+        Ok::<_, VolumeError>(HolderDocument::new(name, held_bytes, own_bytes))
     });
-    Ok(Some(SpaceDocument {
-        name: name.to_owned(),
-        stored_bytes: space.stored_bytes,
-        current_bytes: space.stored_bytes.saturating_sub(old_bytes),
-        shared_bytes: space.shared_bytes,
-        garbage_bytes: space.unheld_bytes,
-        snapshots: space
-            .snapshots
-            .into_iter()
-            .map(|(name, held_bytes)| HolderDocument {
-                name,
-                held_bytes,
-                own_bytes: 0,
-            })
-            .collect(),
-        forks: forks.buffered(EXPORTS_MAX).try_collect().await?,
-    }))
+    let mut document = SpaceDocument::default();
+    document.name = name.to_owned();
+    document.stored_bytes = space.stored_bytes;
+    document.current_bytes = space.stored_bytes.saturating_sub(old_bytes);
+    document.shared_bytes = space.shared_bytes;
+    document.garbage_bytes = space.unheld_bytes;
+    let snapshots = space.snapshots.into_iter();
+    document.snapshots = snapshots
+        .map(|(name, held_bytes)| HolderDocument::new(name, held_bytes, 0))
+        .collect();
+    document.forks = forks.buffered(EXPORTS_MAX).try_collect().await?;
+    Ok(Some(document))
 }
 
 /// `None` if the volume does not exist.

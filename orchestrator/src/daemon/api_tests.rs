@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::state::Change;
+use orchestrator_state::Change;
 
 struct Api {
     node: Node,
@@ -24,7 +24,7 @@ impl Api {
     /// The tokens are `admin`, `viewer`, and an operator of each of the namespaces `shop`, `lab` and `full`.
     async fn start(schema: u32) -> Box<Self> {
         let data = tempfile::tempdir().unwrap();
-        let node = Box::pin(assemble(data.path())).await;
+        let node = assemble(data.path()).await;
         let api = Box::new(Self {
             router: server::public_routes(&node, server::gateway::Trust::Token),
             node,
@@ -57,13 +57,11 @@ impl Api {
     }
 
     async fn commit(&self, change: Value) {
-        Box::pin(
-            self.node
-                .cluster
-                .submit(None, Change::try_from(change).unwrap()),
-        )
-        .await
-        .unwrap();
+        self.node
+            .cluster
+            .submit(None, Change::try_from(change).unwrap())
+            .await
+            .unwrap();
     }
 
     /// `line` is the token, the method and the path below `/v1`.
@@ -84,7 +82,7 @@ impl Api {
             .router
             .clone()
             .oneshot(request.body(Body::from(body.to_string())).unwrap());
-        let (head, body) = Box::pin(response).await.unwrap().into_parts();
+        let (head, body) = response.await.unwrap().into_parts();
         (
             head.headers,
             serde_json::from_slice(&axum::body::to_bytes(body, usize::MAX).await.unwrap()).unwrap(),
@@ -146,7 +144,7 @@ async fn assemble(data: &Path) -> Node {
         identity: None,
         address: None,
     };
-    let node = Box::pin(parts.assemble(&config, data)).await.unwrap();
+    let node = parts.assemble(&config, data).await.unwrap();
     node.is_ready.send_replace(true);
     node
 }

@@ -9,12 +9,12 @@ use tokio::net::UnixListener;
 use tokio::sync::watch;
 
 use super::{NodeError, folder_error, functions};
-use crate::cluster::identity::Identity;
-use crate::cluster::raft::Cluster;
-use crate::hypervisor::drivers::Drivers;
-use crate::hypervisor::qemu::Qemu;
-use crate::service::Node;
-use crate::storage::GlideFs;
+use orchestrator_cluster::identity::Identity;
+use orchestrator_cluster::raft::Cluster;
+use orchestrator_node::storage::GlideFs;
+use orchestrator_service::Node;
+use orchestrator_vmm::drivers::Drivers;
+use orchestrator_vmm::qemu::Qemu;
 
 /// Released as `api::Node`. Programs construct it, so it cannot gain fields.
 #[derive(Clone, Debug)]
@@ -37,22 +37,24 @@ impl NodeParts {
             identity,
             address,
         } = self;
-        let hypervisor = Box::pin(Drivers::new(hypervisor))
+        let hypervisor = Drivers::new(hypervisor)
             .await
             .map_err(|error| folder_error(data, &error))?;
-        let overlay = crate::network::Overlay::default();
+        let overlay = orchestrator_network::Overlay::default();
         Ok(Node {
-            nix: crate::storage::nix::NixCache::new(config, data),
+            nix: orchestrator_node::storage::nix::NixCache::new(config, data),
             functions: functions::assemble(
                 &config.functions,
                 data,
                 &cluster,
-                (&hypervisor, &hypervisor.platform),
-                (&disks, &overlay),
+                &hypervisor,
+                &hypervisor.platform,
+                &disks,
+                &overlay,
             )
             .await?,
             hypervisor,
-            disks: crate::ceph::Volumes::new(disks, cluster.clone(), data),
+            disks: orchestrator_node::ceph::Volumes::new(disks, cluster.clone(), data),
             cluster,
             config: Arc::new(Config {
                 data_dir: data.to_owned(),
@@ -62,10 +64,10 @@ impl NodeParts {
                 .ports_on
                 .or(config.listen.map(|it| it.ip()))
                 .unwrap_or(Ipv4Addr::LOCALHOST.into()),
-            consoles: crate::service::Consoles::default(),
-            holds: crate::agent::holds::Holds::default(),
+            consoles: orchestrator_service::Consoles::default(),
+            holds: orchestrator_node::agent::holds::Holds::default(),
             overlay,
-            guests: crate::guest::Guests::default(),
+            guests: orchestrator_node::guest::Guests::default(),
             is_ready: watch::Sender::new(false),
             identity,
             address,
@@ -78,10 +80,10 @@ impl NodeParts {
 /// is the parent of the hypervisor's log directory.
 pub async fn serve(listener: UnixListener, parts: NodeParts) {
     let data = parts.hypervisor.logs.with_file_name("");
-    match Box::pin(parts.assemble(&Config::default(), &data)).await {
+    match parts.assemble(&Config::default(), &data).await {
         Ok(node) => {
             node.is_ready.send_replace(true);
-            Box::pin(crate::server::serve(listener, node)).await;
+            orchestrator_server::serve(listener, node).await;
         }
         Err(error) => tracing::error!(%error, "cannot start the API server"),
     }

@@ -9,26 +9,28 @@ use futures_util::future::OptionFuture;
 use tokio::net::TcpListener;
 
 use super::{NodeError, folder_error};
-use crate::cluster::raft::Cluster;
-use crate::functions::Functions;
-use crate::functions::microvm::MicroVms;
-use crate::functions::triggers::cron;
-use crate::functions::triggers::jetstream::JetStream;
-use crate::functions::triggers::spool::Spool;
-use crate::hypervisor::clones::Cloner;
-use crate::hypervisor::qemu::Qemu;
-use crate::network::Overlay;
-use crate::service::{FunctionService, Node};
-use crate::state::FunctionHost;
-use crate::storage::GlideFs;
 use blixard_api::platform::Platform;
+use orchestrator_cluster::raft::Cluster;
+use orchestrator_network::Overlay;
+use orchestrator_node::functions::Functions;
+use orchestrator_node::functions::microvm::MicroVms;
+use orchestrator_node::functions::triggers::cron;
+use orchestrator_node::functions::triggers::jetstream::JetStream;
+use orchestrator_node::functions::triggers::spool::Spool;
+use orchestrator_node::storage::GlideFs;
+use orchestrator_service::{FunctionService, Node};
+use orchestrator_state::FunctionHost;
+use orchestrator_vmm::clones::Cloner;
+use orchestrator_vmm::qemu::Qemu;
 
 pub(super) async fn assemble(
     config: &FunctionsConfig,
     data: &Path,
     cluster: &Cluster,
-    (qemu, platform): (&Qemu, &Platform),
-    (disks, overlay): (&GlideFs, &Overlay),
+    qemu: &Qemu,
+    platform: &Platform,
+    disks: &GlideFs,
+    overlay: &Overlay,
 ) -> Result<FunctionService, NodeError> {
     let directory = data.join("functions");
     let assembled = async {
@@ -91,7 +93,7 @@ pub(super) async fn start(
                 listen,
                 why: error.to_string(),
             })?;
-        lambda = Some(crate::server::lambda::serve(
+        lambda = Some(orchestrator_server::lambda::serve(
             listener,
             node.clone(),
             config.lambda_access_key.clone(),
@@ -104,10 +106,10 @@ pub(super) async fn start(
     Ok(Box::pin(async move {
         tokio::join!(
             Box::pin(runner.keep_logs(&logs)),
-            Box::pin(crate::server::ingress::serve_networks(node)),
+            Box::pin(orchestrator_server::ingress::serve_networks(node)),
             runner.autoscale(),
             microvms.keep_spares(&node.cluster),
-            cron::run(runner, crate::clock::now_ms),
+            cron::run(runner, orchestrator_runtime::clock::now_ms),
             microvms.clean_up(&node.cluster),
             OptionFuture::from(jetstream.as_ref().map(JetStream::run)),
             OptionFuture::from(lambda),
@@ -138,8 +140,10 @@ pub(crate) async fn unused(data: &Path, cluster: &Cluster) -> FunctionService {
         &FunctionsConfig::default(),
         data,
         cluster,
-        (&qemu, &Platform::default()),
-        (&disks, &Overlay::default()),
+        &qemu,
+        &Platform::default(),
+        &disks,
+        &Overlay::default(),
     )
     .await
     .unwrap()

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::absence::COLD_START_WAIT_S;
 use super::outages::ALL;
 use super::*;
-use crate::state::{FailoverChange, HealthChange};
+use orchestrator_state::{FailoverChange, HealthChange};
 
 const AUTO: u64 = 0;
 const LOSSLESS: u64 = MACHINES;
@@ -21,7 +21,7 @@ impl Play {
 
     /// Adds a `lossless` VM, one on RBD and one under a runner.
     async fn set_up_all_kinds(&mut self) {
-        Box::pin(self.set_up()).await;
+        self.set_up().await;
         let (cluster, mut settings) = (self.able(), ClusterSettings::default());
         settings.cold_start_wait_s = match self.planted {
             Planted::NoColdStartWait => 0,
@@ -72,18 +72,18 @@ impl Play {
         // The guests keep writing, but their writes are not published.
         self.stage.cut_store(&all);
         for id in &all {
-            Box::pin(self.kill(*id)).await;
+            self.kill(*id).await;
         }
         self.wait(1, &all).await;
         for id in &all {
-            Box::pin(self.switch_off(*id)).await;
+            self.switch_off(*id).await;
         }
         self.stage.cut_store(&[]);
         for id in all.into_iter().filter(|it| *it != late) {
-            Box::pin(self.start(id)).await;
+            self.start(id).await;
         }
         self.wait(seconds, &[late]).await;
-        Box::pin(self.start(late)).await;
+        self.start(late).await;
     }
 
     /// The store is down for all nodes. `node` is cut off meanwhile, and the store returns `lag_s` after it.
@@ -131,10 +131,10 @@ fn violations(
     let outcomes = script_seeds().map(|seed| {
         play_script(seed, planted, async |play| {
             play.stage.set_latency(Some(20));
-            Box::pin(play.set_up_all_kinds()).await;
+            play.set_up_all_kinds().await;
             play.wait(10, &[]).await;
             let node = play.nodes_of(number)[0];
-            Box::pin(script(play, node)).await;
+            script(play, node).await;
         })
     });
     outcomes.flat_map(|(wrong, _)| wrong).collect()
@@ -152,17 +152,17 @@ fn has(violations: &[String], text: &str) -> bool {
 fn writes_are_lost_only_if_their_node_stays_away_beyond_the_policy() {
     for seed in seeds() {
         let (wrong, trace) = play_script(seed, Planted::Nothing, async |play| {
-            Box::pin(play.set_up_all_kinds()).await;
+            play.set_up_all_kinds().await;
             for _ in 0..STEPS / 2 {
                 let node = play.chance.one_of(&ALL);
                 let (seconds, lag_s) = (play.chance.below(20), play.chance.below(15));
                 match play.chance.below(8) {
-                    0 => Box::pin(play.cold_start(node, seconds * 4)).await,
-                    1 => Box::pin(play.partition_without_store(node, seconds, lag_s)).await,
-                    _ => Box::pin(play.step()).await,
+                    0 => play.cold_start(node, seconds * 4).await,
+                    1 => play.partition_without_store(node, seconds, lag_s).await,
+                    _ => play.step().await,
                 }
             }
-            Box::pin(play.heal()).await;
+            play.heal().await;
         });
         assert!(
             wrong.is_empty(),
@@ -174,7 +174,7 @@ fn writes_are_lost_only_if_their_node_stays_away_beyond_the_policy() {
 
 #[test]
 fn a_node_that_boots_late_after_a_power_cut_keeps_its_vms() {
-    let script = async |play: &mut Play, node| Box::pin(play.cold_start(node, 30)).await;
+    let script = async |play: &mut Play, node| play.cold_start(node, 30).await;
     check(AUTO, script);
     assert!(has(
         &violations(Planted::NoColdStartWait, AUTO, script),
@@ -185,7 +185,8 @@ fn a_node_that_boots_late_after_a_power_cut_keeps_its_vms() {
 #[test]
 fn a_node_that_outlasts_the_cold_start_wait_saves_its_writes() {
     check(AUTO, async |play, node| {
-        Box::pin(play.cold_start(node, u64::from(COLD_START_WAIT_S) + 20)).await;
+        play.cold_start(node, u64::from(COLD_START_WAIT_S) + 20)
+            .await;
         assert!(matches!(play.nodes_of(AUTO)[..], [now] if now != node));
         play.wait(15, &[]).await;
         assert!(play.has_noted(&format!("the writes to vm-0 on {node} are saved")));
@@ -197,7 +198,7 @@ fn a_partition_during_a_store_outage_reboots_no_vm() {
     check(AUTO, async |play, node| {
         let name = machine(AUTO).name;
         let instance = play.stage.number(&name, node);
-        Box::pin(play.partition_without_store(node, 15, 10)).await;
+        play.partition_without_store(node, 15, 10).await;
         play.wait(15, &[]).await;
         assert_eq!(play.nodes_of(AUTO), [node]);
         assert_eq!(play.stage.number(&name, node), instance);
@@ -207,7 +208,7 @@ fn a_partition_during_a_store_outage_reboots_no_vm() {
 #[test]
 fn a_lossless_vm_waits_for_its_node() {
     let script = async |play: &mut Play, node| {
-        Box::pin(play.isolate(node, 40)).await;
+        play.isolate(node, 40).await;
         play.reconnect();
     };
     check(LOSSLESS, script);
@@ -220,7 +221,7 @@ fn a_lossless_vm_waits_for_its_node() {
 #[test]
 fn a_lossless_vm_fails_over_once_the_loss_is_accepted() {
     let wrong = violations(Planted::Nothing, LOSSLESS, async |play, node| {
-        Box::pin(play.isolate(node, 15)).await;
+        play.isolate(node, 15).await;
         for accept_loss in [false, true] {
             assert_eq!(play.nodes_of(LOSSLESS), []);
             let request = FailoverChange::Request {
@@ -243,7 +244,7 @@ fn a_lossless_vm_fails_over_once_the_loss_is_accepted() {
 #[test]
 fn the_blocklist_stops_a_client_that_ceph_has_forgotten() {
     let script = async |play: &mut Play, node| {
-        Box::pin(play.isolate(node, 30)).await;
+        play.isolate(node, 30).await;
         play.stage.cut_store(&[]);
         play.wait(3, &[node]).await;
         play.reconnect();
@@ -260,7 +261,7 @@ fn the_blocklist_stops_a_client_that_ceph_has_forgotten() {
 #[test]
 fn a_runner_is_frozen_before_its_successor_starts() {
     let script = async |play: &mut Play, node| {
-        Box::pin(play.isolate(node, 30)).await;
+        play.isolate(node, 30).await;
         assert!(play.nodes_of(RUNNER).iter().any(|it| *it != node));
         play.reconnect();
         play.wait(15, &[]).await;

@@ -8,9 +8,11 @@ use futures_util::future::{BoxFuture, join_all};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::functions::triggers::cron;
-use crate::functions::{Driver, Event, Fault, Functions, Instance, InvokeError, Output, remote};
-use crate::tasks::Task;
+use orchestrator_node::functions::triggers::cron;
+use orchestrator_node::functions::{
+    Driver, Event, Fault, Functions, Instance, InvokeError, Output, remote,
+};
+use orchestrator_runtime::tasks::Task;
 
 const ALL: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
@@ -32,7 +34,7 @@ impl Driver for FakeDriver {
     fn start<'a>(
         &'a self,
         _: &'a Version,
-        _: crate::functions::Setup,
+        _: orchestrator_node::functions::Setup,
     ) -> BoxFuture<'a, std::io::Result<Box<dyn Instance>>> {
         let mut record = self.1.lock().unwrap();
         record.instances += 1;
@@ -81,7 +83,7 @@ struct Fleet {
 
 impl Fleet {
     async fn new(play: &mut Play, spec: &Value) -> Self {
-        Box::pin(play.set_up()).await;
+        play.set_up().await;
         let mut fleet = Self {
             record: Arc::default(),
             nodes: BTreeMap::new(),
@@ -142,7 +144,7 @@ async fn deploy(cluster: &Cluster, spec: &Value, number: u32) {
     ] {
         let request =
             serde_json::from_value(json!({"at_ms": 0, "command": {"function": change}})).unwrap();
-        Box::pin(cluster.propose(request)).await.unwrap().unwrap();
+        cluster.propose(request).await.unwrap().unwrap();
     }
 }
 
@@ -232,7 +234,7 @@ fn each_cron_tick_is_one_event_and_the_minimum_returns_across_leader_changes() {
                 play.net.cut(&[]);
             } else {
                 fleet.nodes.remove(&leader);
-                Box::pin(play.cut_power(leader)).await;
+                play.cut_power(leader).await;
                 fleet.attach(play, leader);
             }
             play.wait(20, &[leader]).await;

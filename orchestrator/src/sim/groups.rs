@@ -1,12 +1,12 @@
 //! A failover finds all disks of a VM at one instant (protocol rule 48).
 
 use super::*;
-use crate::storage::Storage;
+use orchestrator_node::storage::Storage;
 
 fn losses(seed: u64, planted: Planted) -> Vec<String> {
     play_script(seed, planted, async |play| {
         play.stage.set_latency(Some(20));
-        Box::pin(play.set_up()).await;
+        play.set_up().await;
         let (mut spec, name) = (machine(100), machine(100).name);
         spec.disks
             .push(serde_json::from_str(r#"{"name": "table-mirror"}"#).unwrap());

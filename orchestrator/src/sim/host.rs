@@ -8,9 +8,9 @@ use blixard_api::volume::ExportName;
 use tokio::time::Instant;
 
 use super::stage::Here;
-use crate::agent::guard::lease::{Grant, Lease, Roster};
-use crate::agent::guard::{Host, Instance, Ownership};
-use crate::agent::plan::LEASE;
+use orchestrator_node::agent::guard::lease::{Grant, Lease, Roster};
+use orchestrator_node::agent::guard::{Host, Instance, Ownership};
+use orchestrator_node::agent::plan::LEASE;
 
 pub(super) struct SimHost {
     here: Here,

@@ -1,8 +1,8 @@
 //! A disk that is attached to a running VM, through a lost quorum and a failover (protocol rule 44).
 
 use super::*;
-use crate::state::{LiveChange, VolumeChange};
-use crate::storage::Storage as _;
+use orchestrator_node::storage::Storage as _;
+use orchestrator_state::{LiveChange, VolumeChange};
 
 /// Leaves a volume that a later placement than that of any running VM has opened.
 async fn used_volume(play: &mut Play) -> VmSpec {
@@ -22,12 +22,12 @@ async fn used_volume(play: &mut Play) -> VmSpec {
 async fn run_without_quorum(play: &mut Play, vm: &Name, node: NodeId) {
     let others = Vec::from_iter(outages::ALL.into_iter().filter(|it| *it != node));
     for id in &others {
-        Box::pin(play.kill(*id)).await;
+        play.kill(*id).await;
     }
     play.wait(20, &outages::ALL).await;
     assert_eq!(play.stage.runs(vm), [node]);
     for id in others {
-        Box::pin(play.start(id)).await;
+        play.start(id).await;
     }
 }
 
@@ -36,12 +36,9 @@ fn an_attached_disk_is_confirmed_without_a_quorum_and_fenced_by_a_failover() {
     for seed in script_seeds() {
         let (wrong, _) = play_script(seed, Planted::Nothing, async |play| {
             play.stage.set_latency(Some(20));
-            Box::pin(play.set_up()).await;
+            play.set_up().await;
             play.wait(10, &[]).await;
-            let (disk, name) = (
-                Box::pin(used_volume(play)).await.disks.remove(0),
-                machine(0).name,
-            );
+            let (disk, name) = (used_volume(play).await.disks.remove(0), machine(0).name);
             let cluster = play.able();
             let (mut vm, (node, generation)) = cluster.known().look(|state| {
                 (
@@ -54,7 +51,8 @@ fn an_attached_disk_is_confirmed_without_a_quorum_and_fenced_by_a_failover() {
                 node,
             };
             vm.spec.disks.push(disk.clone());
-            Box::pin(cluster.submit(None, LiveChange::Disks { vm, generation }))
+            cluster
+                .submit(None, LiveChange::Disks { vm, generation })
                 .await
                 .unwrap();
             let opened_by = cluster
@@ -65,7 +63,7 @@ fn an_attached_disk_is_confirmed_without_a_quorum_and_fenced_by_a_failover() {
             play.wait(3, &[]).await;
 
             if seed % 2 == 0 {
-                return Box::pin(run_without_quorum(play, &name, node)).await;
+                return run_without_quorum(play, &name, node).await;
             }
             play.net.cut(&[node]);
             play.wait(40, &[node]).await;

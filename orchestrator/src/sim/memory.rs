@@ -1,12 +1,12 @@
 //! Repeated suspends by pages, with cancellations and daemon restarts (protocol rule 34).
 
 use super::*;
-use crate::hypervisor::Status;
+use orchestrator_vmm::Status;
 
 fn cycles(seed: u64, planted: Planted) -> (Vec<String>, Vec<String>) {
     play_script(seed, planted, async |play| {
         play.stage.set_latency(Some(20));
-        Box::pin(play.set_up()).await;
+        play.set_up().await;
         for cycle in 0..8 {
             play.wait(15, &[]).await;
             let (vm, at_once) = (machine(0).name, false);
@@ -25,8 +25,8 @@ fn cycles(seed: u64, planted: Planted) -> (Vec<String>, Vec<String>) {
             .await;
             if let Some(node) = node.filter(|_| cycle % 4 == 1) {
                 play.stage.silence(node);
-                Box::pin(play.kill(node)).await;
-                Box::pin(play.start(node)).await;
+                play.kill(node).await;
+                play.start(node).await;
                 play.wait(3, &[node]).await;
             }
             play.ask(Command::Want {
@@ -70,7 +70,7 @@ fn memory_survives_a_stalled_hypervisor_broken_nodes_and_a_store_outage() {
     for seed in script_seeds() {
         let (wrong, _) = play_script(seed, Planted::Nothing, async |play| {
             play.stage.set_latency(Some(20));
-            Box::pin(play.set_up()).await;
+            play.set_up().await;
             play.wait(10, &[]).await;
             let (vm, all) = (machine(0).name, outages::ALL);
             let boots = |stage: &Stage| {
@@ -116,7 +116,7 @@ fn a_resume_returns_to_the_only_node_that_has_recovered() {
     for repaired in outages::ALL {
         let (wrong, _) = play_script(0, Planted::Nothing, async |play| {
             play.stage.set_latency(Some(20));
-            Box::pin(play.set_up()).await;
+            play.set_up().await;
             play.wait(10, &[]).await;
             let vm = machine(0).name;
             assert!(play.ask(want(vm.clone(), Wanted::Suspended)).await);

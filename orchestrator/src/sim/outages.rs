@@ -31,10 +31,10 @@ fn pauses(play: &Play) -> usize {
 fn violations(planted: Planted, script: impl AsyncFn(&mut Play)) -> Vec<String> {
     let outcomes = script_seeds().map(|seed| {
         play_script(seed, planted, async |play| {
-            Box::pin(play.set_up()).await;
+            play.set_up().await;
             play.wait(40, &[]).await;
             assert_eq!(instances(play).len() as u64, MACHINES);
-            Box::pin(script(play)).await;
+            script(play).await;
         })
     });
     outcomes.flat_map(|(wrong, _)| wrong).collect()
@@ -49,7 +49,7 @@ fn vms_run_without_a_quorum_while_the_store_confirms_them() {
     check(async |play| {
         let before = instances(play);
         for id in &ALL[1..] {
-            Box::pin(play.kill(*id)).await;
+            play.kill(*id).await;
         }
         play.wait(60, &ALL).await;
         assert_eq!((instances(play), pauses(play)), (before.clone(), 0));
@@ -60,7 +60,7 @@ fn vms_run_without_a_quorum_while_the_store_confirms_them() {
         play.wait(4, &ALL).await;
         assert_eq!(instances(play), before);
         for id in ALL {
-            Box::pin(play.start(id)).await;
+            play.start(id).await;
         }
         play.wait(30, &[]).await;
         assert_eq!(instances(play), before, "the quorum's return moved a VM");
@@ -73,9 +73,9 @@ fn a_rolling_restart_pauses_no_vm_even_without_the_store() {
         let before = instances(play);
         play.stage.cut_store(&ALL);
         for id in ALL {
-            Box::pin(play.stop(id, 300)).await;
+            play.stop(id, 300).await;
             play.wait(30, &[]).await;
-            Box::pin(play.start(id)).await;
+            play.start(id).await;
             play.wait(5, &[]).await;
         }
         assert_eq!((instances(play), pauses(play)), (before, 0));
@@ -86,12 +86,12 @@ fn a_rolling_restart_pauses_no_vm_even_without_the_store() {
 fn vms_fail_over_once_the_maintenance_window_ends() {
     check(async |play| {
         let (vm, node, _) = instances(play).remove(0);
-        Box::pin(play.stop(node, 100)).await;
+        play.stop(node, 100).await;
         play.wait(99, &[]).await;
         assert_eq!(play.stage.runs(&vm), [node]);
         play.wait(70, &[node]).await;
         assert!(matches!(play.stage.runs(&vm)[..], [now] if now != node));
-        Box::pin(play.start(node)).await;
+        play.start(node).await;
     });
 }
 
@@ -189,8 +189,8 @@ fn a_restarted_leader_reads_the_writes_that_it_acknowledged() {
                 .ask(None, Command::Create { spec })
                 .await
                 .expect("acknowledged");
-            Box::pin(play.kill(id)).await;
-            Box::pin(play.start(id)).await;
+            play.kill(id).await;
+            play.start(id).await;
             let restarted = play.nodes[&id].cluster.clone().expect("it runs");
             let replica = restarted.current().await.expect("it has a quorum");
             assert!(replica.look(|state| state.vms.contains_key(&name)));

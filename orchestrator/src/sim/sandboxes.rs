@@ -1,10 +1,10 @@
 //! Sandboxes expire exactly when due, although the leader loses power (protocol rule 45).
 
 use super::*;
-use crate::state::{Role, Sandbox, SandboxChange};
+use orchestrator_state::{Role, Sandbox, SandboxChange};
 
 async fn change(play: &mut Play, change: SandboxChange) -> bool {
-    Box::pin(play.able().submit(None, change)).await.is_ok()
+    play.able().submit(None, change).await.is_ok()
 }
 
 #[test]
@@ -16,7 +16,7 @@ fn expiry_survives_a_leader_change_and_spares_an_extended_sandbox() {
     ];
     for seed in script_seeds() {
         let (wrong, _) = play_script(seed, Planted::Nothing, async |play| {
-            Box::pin(play.set_up()).await;
+            play.set_up().await;
             for (name, then, _) in cases {
                 let vm = serde_json::from_value(
                     serde_json::json!({"name": name, "memory_mb": 100, "kernel": "/k", "disks": [{"name": name}]}),
@@ -63,7 +63,7 @@ fn expiry_survives_a_leader_change_and_spares_an_extended_sandbox() {
                 .await
             );
             let leader = play.able().voters().1.unwrap();
-            Box::pin(play.cut_power(leader)).await;
+            play.cut_power(leader).await;
             play.wait(90, &[leader]).await;
             let left = play.able().current().await.unwrap().look(|state| {
                 cases.map(|it| Some(state.vms.get(&it.0.parse::<Name>().unwrap())?.wanted))

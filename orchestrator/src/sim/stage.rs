@@ -19,11 +19,11 @@ use tokio::time::Instant;
 use super::Chance;
 use super::absence::Absences;
 use super::linear::History;
-use crate::agent::guard::{Instance, Ownership};
-use crate::hypervisor::{
+use orchestrator_node::agent::guard::{Instance, Ownership};
+use orchestrator_vmm::memory::{Capture, Paging};
+use orchestrator_vmm::{
     Activity, Capabilities, Devices, Hypervisor, HypervisorError, Status, VmInstance,
 };
-use crate::memory::{Capture, Paging};
 use storage::Volume;
 
 /// A node that has been reachable again for this long must not be considered lost.

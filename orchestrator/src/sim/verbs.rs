@@ -3,7 +3,8 @@
 use blixard_api::requests::{Migrate, Options, Restart, SetState};
 
 use super::*;
-use crate::service::{self, ApiError};
+use orchestrator_service as service;
+use orchestrator_service::ApiError;
 
 /// The phase that the VM settles in. `*`: it runs under a new generation. `-`: the request is refused.
 const TABLE: &str = "
@@ -141,7 +142,7 @@ async fn service(cluster: Cluster, here: Here, directory: &std::path::Path) -> S
         identity: None,
         address: None,
         images_dir: "unused".into(),
-        nix: crate::storage::nix::NixCache::default(),
+        nix: orchestrator_node::storage::nix::NixCache::default(),
         ports_on: std::net::Ipv4Addr::LOCALHOST.into(),
         consoles: service::Consoles::default(),
         overlay: Default::default(),
@@ -163,17 +164,17 @@ fn every_verb_takes_effect_or_is_refused_with_a_next_step() {
     for row in &table[1..] {
         let (violations, _) = play_script(1, Planted::Nothing, async |play| {
             play.stage.set_latency(Some(20));
-            Box::pin(play.set_up()).await;
+            play.set_up().await;
             let cluster = play.able();
             let here = Here {
                 stage: play.stage.clone(),
                 node: cluster.me,
             };
             let directory = tempfile::tempdir().unwrap();
-            let node = Box::pin(service(cluster, here, directory.path())).await;
+            let node = service(cluster, here, directory.path()).await;
             for (number, (verb, expected)) in (100..).zip(table[0].iter().zip(row)).skip(1) {
-                let spec = Box::pin(prepare(&node, machine(number), row[0])).await;
-                let found = Box::pin(outcome(&node, &spec, row[0], verb)).await;
+                let spec = prepare(&node, machine(number), row[0]).await;
+                let found = outcome(&node, &spec, row[0], verb).await;
                 if found != *expected {
                     differences.push(format!("{verb} while {}: {found}", row[0]));
                 }

@@ -18,15 +18,18 @@ DECLARATION = re.compile(
 PRIVATE_FIELD = re.compile(r"^ +\w+: |pub\(|\A[^(\n]*\(\s*(?!\s|pub )", re.MULTILINE)
 # Types that only tests compile, and released types that have a new name or crate.
 EXEMPT = {"Planted"}
+# The crates that first released some of the types of another crate.
+MOVED_FROM = {"glidefs-client": ["glidefs"]}
 
 
 def main() -> None:
     found = []
-    for manifest in sorted(ROOT.glob("*/Cargo.toml")):
+    for manifest in sorted([*ROOT.glob("*/Cargo.toml"), *ROOT.glob("*/*/Cargo.toml")]):
         name = tomllib.loads(manifest.read_text())["package"]["name"]
         if name not in SHIPPED:
             continue
-        files = CRATE.glob(f"src/v*/{name.replace('-', '_')}.rs")
+        crates = [name.replace("-", "_"), *MOVED_FROM.get(name, [])]
+        files = [it for crate in crates for it in CRATE.glob(f"src/v*/{crate}.rs")]
         lists = re.findall(
             r"// Defined types:(.*)", "".join(it.read_text() for it in files)
         )

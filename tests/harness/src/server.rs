@@ -10,6 +10,8 @@ use std::process::{Child, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use glidefs_client::types::PromoteDocument;
+use glidefs_client::{Call, Export, IfJournalLost, Scope};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -268,17 +270,17 @@ impl Server {
 
     /// The export's document.
     pub fn export(&self, name: &str) -> Result<Value> {
-        self.ask_for_success("GET", &format!("/api/exports/{name}"), None)
+        self.call(Export::named(name).get().returning())
     }
 
     /// Numbers of the whole server.
     pub fn numbers(&self) -> Result<Value> {
-        self.ask_for_success("GET", "/api/server", None)
+        self.call(glidefs_client::server::status().returning())
     }
 
     /// All that it counts: `GET /api/metrics`.
     pub fn meters(&self) -> Result<Value> {
-        self.ask_for_success("GET", "/api/metrics", None)
+        self.call(glidefs_client::server::metrics())
     }
 
     /// What a scraper gets: `GET /metrics`.
@@ -290,7 +292,7 @@ impl Server {
 
     /// Everything answered so far is in the store after this.
     pub fn drain(&self, name: &str) -> Result<Value> {
-        self.ask_for_success("POST", &format!("/api/exports/{name}/drain"), None)
+        self.call(Export::named(name).drain().returning())
     }
 
     /// Replaced by the program that is installed now (here: the same), under its clients.
@@ -323,9 +325,17 @@ impl Server {
 
     /// Takes the export from an owner that is lost.
     pub fn promote_by_force(&self, name: &str) -> Result<Value> {
-        let epoch = self.export(name)?["epoch"].clone();
-        let body = serde_json::json!({"force": true, "expected_epoch": epoch});
-        self.ask_for_success("POST", &format!("/api/exports/{name}/promote"), Some(&body))
+        let export = Export::named(name);
+        let wanted = PromoteDocument {
+            force: true,
+            expected_epoch: Some(self.call(export.get())?.epoch),
+            ..PromoteDocument::default()
+        };
+        self.call(
+            export
+                .promote(&wanted, Scope::Group, IfJournalLost::Refuse)
+                .returning(),
+        )
     }
 
     /// The document that it answers with; everything but a success is an error.
@@ -339,6 +349,13 @@ impl Server {
             self.log_tail()
         );
         response.json()
+    }
+
+    /// Sends a call that must succeed.
+    pub fn call<T: serde::de::DeserializeOwned>(&self, call: Call<T>) -> Result<T> {
+        let response =
+            self.ask_for_success(call.method.as_str(), &call.path, call.body.as_ref())?;
+        Ok(serde_json::from_value(response)?)
     }
 
     /// kill -9, and waits until the kernel has buried it.

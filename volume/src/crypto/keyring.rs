@@ -385,20 +385,13 @@ impl SlotView {
     }
 }
 
-/// Formats Unix ms as a UTC date such as `2026-08-20`, in the proleptic Gregorian calendar.
+/// Formats Unix ms as a UTC date such as `2026-08-20`.
 fn date_text(ms: u64) -> String {
-    const DAY_MS: u64 = 86_400_000;
-    // Counted from 0000-03-01, so that a leap day is the last of its year.
-    let days = ms / DAY_MS + 719_468;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = (month_from_march + 2) % 12 + 1;
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    format!("{year:04}-{month:02}-{day:02}")
+    UnixTime(ms)
+        .to_string()
+        .chars()
+        .take_while(|it| *it != 'T')
+        .collect()
 }
 
 impl Slot {

@@ -6,9 +6,9 @@ use blixard_api::access::AccessRole;
 use blixard_api::requests::Options;
 
 use super::*;
-use crate::service::Caller;
-use crate::service::resources::Rules;
-use crate::state::Kind;
+use orchestrator_service::Caller;
+use orchestrator_service::resources::Rules;
+use orchestrator_state::Kind;
 
 /// These kinds need GlideFS, Ceph or a hypervisor, so the suite writes only their commands. The scenarios cover the rest.
 const EXTERNAL: [Kind; 4] = [Kind::Volume, Kind::Bucket, Kind::Function, Kind::Image];
@@ -20,7 +20,7 @@ macro_rules! suite {
         $(#[$attribute])*
         #[tokio::test]
         async fn $kind() {
-            Box::pin(Suite::<blixard_api::kinds::$kind>::run()).await;
+            Suite::<blixard_api::kinds::$kind>::run().await;
         }
     };
     ($($kind:ident)*) => { $(suite!(@test $kind);)* };
@@ -50,12 +50,12 @@ impl<K: Rules> Suite<K> {
                 .await;
         }
         suite.dry_run_changes_nothing().await;
-        Box::pin(suite.create_wakes_a_watch()).await;
+        suite.create_wakes_a_watch().await;
         suite.roles_and_quotas_hold().await;
         if K::INFO.is_namespaced {
-            Box::pin(suite.namespaces_are_apart()).await;
+            suite.namespaces_are_apart().await;
         }
-        Box::pin(suite.update_shows()).await;
+        suite.update_shows().await;
         suite.pages_cover_the_list().await;
         suite.delete_removes_only_its_own().await;
     }
@@ -262,9 +262,7 @@ impl<K: Rules> Suite<K> {
                 .admit_spec::<K>(&caller, serde_json::from_value(spec).unwrap(), None)
                 .await
                 .unwrap();
-            Box::pin(node.record::<K>(spec, &Options::default()))
-                .await
-                .unwrap();
+            node.record::<K>(spec, &Options::default()).await.unwrap();
         } else {
             self.0
                 .ok(&Self::line(team, ["POST", "PUT"][version], ""), spec)

@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use super::*;
-use crate::state::Kind;
+use orchestrator_state::Kind;
 
 impl Api {
     fn keys(&self, kind: Kind) -> Vec<String> {

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use blixard_api::model::Name;
 
 use super::{Machine, Things};
-use crate::memory::image::RAM_AT;
-use crate::memory::{Capture, offset_of};
+use orchestrator_vmm::memory::image::RAM_AT;
+use orchestrator_vmm::memory::{Capture, offset_of};
 
 /// The pages that are not zero, by offset.
 pub(super) type Pages = BTreeMap<u64, Vec<u8>>;

@@ -11,8 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::memory::Pages;
 use super::{Here, Planted, Things};
-use crate::memory::Writes;
-use crate::storage::{DiskError, ExistingDisk, Storage};
+use orchestrator_node::storage::{DiskError, ExistingDisk, Storage};
+use orchestrator_vmm::memory::Writes;
 
 /// One in this many drains fails, which the caller must retry.
 const DRAIN_FAILS_ONE_IN: u64 = 8;

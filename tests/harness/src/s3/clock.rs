@@ -4,10 +4,6 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 /// S3 takes what was signed within so much of its own clock, before or after.
 const SKEW_SECONDS_MAX: i64 = 15 * 60;
-const SECONDS_OF_DAY: i64 = 24 * 60 * 60;
-/// From the first of March of the year 0 to the first of January 1970.
-const DAYS_BEFORE_1970: i64 = 719_468;
-const DAYS_OF_400_YEARS: i64 = 146_097;
 
 /// The clock of this machine, and by how much the endpoint's is ahead of it.
 #[derive(Debug, Default)]
@@ -47,37 +43,11 @@ fn is_near(date: &str, now: i64) -> bool {
 
 /// Seconds since 1970 of a date as signatures have it: `20130524T000000Z`.
 fn seconds_of(date: &str) -> Option<i64> {
-    let (day, time) = date.strip_suffix('Z')?.split_once('T')?;
-    let (year, month, day) = (number(day, 0, 4)?, number(day, 4, 2)?, number(day, 6, 2)?);
-    let (hour, minute, second) = (
-        number(time, 0, 2)?,
-        number(time, 2, 2)?,
-        number(time, 4, 2)?,
-    );
-    let is_legal = (1..=12).contains(&month)
-        && (1..=31).contains(&day)
-        && hour < 24
-        && minute < 60
-        // A leap second is legal.
-        && second <= 60;
-    let of_day = (hour * 60 + minute) * 60 + second;
-    is_legal.then(|| days_since_1970(year, month, day) * SECONDS_OF_DAY + of_day)
-}
-
-fn number(text: &str, at: usize, digits: usize) -> Option<i64> {
-    let digits = text.get(at..at + digits)?;
-    let is_number = digits.bytes().all(|it| it.is_ascii_digit());
-    is_number.then(|| digits.parse().ok()).flatten()
-}
-
-/// Years begin in March here, so that the day that comes every four years is the last of one.
-fn days_since_1970(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let (era, year) = (year.div_euclid(400), year.rem_euclid(400));
-    let month = (month + 9) % 12;
-    let of_year = (153 * month + 2) / 5 + day - 1;
-    let of_era = year * 365 + year / 4 - year / 100 + of_year;
-    era * DAYS_OF_400_YEARS + of_era - DAYS_BEFORE_1970
+    const FORMAT: &str = "%Y%m%dT%H%M%SZ";
+    let time = jiff::civil::DateTime::strptime(FORMAT, date).ok();
+    // The parser also accepts signs and missing digits.
+    let time = time.filter(|it| it.strftime(FORMAT).to_string() == date)?;
+    Some(jiff::tz::Offset::UTC.to_timestamp(time).ok()?.as_second())
 }
 
 #[cfg(test)]

@@ -21,10 +21,6 @@ use crate::store::RETRY_AFTER_MAX;
 /// The statuses on which `Retry-After` is honoured: Too Many Requests and Service Unavailable.
 const STATUSES: [u16; 2] = [429, 503];
 
-const MONTHS: [&str; 12] = [
-    "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
-];
-
 /// An error response with a `Retry-After` header.
 #[derive(Debug, thiserror::Error)]
 #[error("Server returned non-2xx status code: {status}, retry after {} s: {body}", wait.as_secs())]
@@ -115,31 +111,16 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     Some(headers.get(name)?.to_str().ok()?.trim())
 }
 
-/// Parses `Sun, 06 Nov 1994 08:49:37 GMT`, the only date format that servers may send (RFC 9110, 5.6.7). Uses Howard
-/// Hinnant's `days_from_civil`.
+/// Parses `Sun, 06 Nov 1994 08:49:37 GMT`, the only date format that servers may send (RFC 9110, 5.6.7).
 fn unix_seconds(date: &str) -> Option<u64> {
-    let parts: Vec<&str> = date.split([' ', ':']).collect();
-    let &[_, day, month, year, hour, minute, second, "GMT"] = parts.as_slice() else {
-        return None;
-    };
-    let number = |text: &str, most: u64| text.parse::<u64>().ok().filter(|it| *it <= most);
-    let (day, year) = (number(day, 31)?, number(year, 9999)?);
-    let month = MONTHS.iter().position(|name| *name == month)?;
-    let month = u64::try_from(month).ok()? + 1;
-    // Years start in March here, so that the leap day comes last.
-    let (year, month_index) = if month > 2 {
-        (year, month - 3)
-    } else {
-        (year.checked_sub(1)?, month + 9)
-    };
-    let day_of_year = (153 * month_index + 2) / 5 + day.checked_sub(1)?;
-    let (era, year_of_era) = (year / 400, year % 400);
-    let day_of_era = 365 * year_of_era + year_of_era / 4 - year_of_era / 100 + day_of_year;
-    let days = (era * 146_097 + day_of_era).checked_sub(719_468)?;
-    let (hour, minute) = (number(hour, 23)?, number(minute, 59)?);
-    // 60 is a leap second.
-    let second = number(second, 60)?;
-    Some(days * 86_400 + hour * 3_600 + minute * 60 + second)
+    let time =
+        jiff::civil::DateTime::strptime("%d %b %Y %H:%M:%S GMT", date.split_once(", ")?.1).ok()?;
+    jiff::tz::Offset::UTC
+        .to_timestamp(time)
+        .ok()?
+        .as_second()
+        .try_into()
+        .ok()
 }
 
 #[cfg(test)]

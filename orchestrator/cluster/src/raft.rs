@@ -1,0 +1,656 @@
+//! The only interface to consensus: replicates commands so that every node has the same state.
+//!
+//! Built on `openraft`. Persistent data is in `raft.redb`, with the newest entries in `raft.journal` ([`log`]). The
+//! in-memory state is rebuilt at startup. Followers forward requests to the leader.
+
+mod batch;
+mod cache_reports;
+#[cfg(any(test, feature = "simulation"))]
+mod disk;
+mod journal;
+mod log;
+mod members;
+mod network;
+mod quorum_contact;
+mod state_machine;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use blixard_api::client::{Client, ClientError};
+use blixard_api::config::RaftConfig;
+use blixard_api::model::NodeId;
+use openraft::error::{CheckIsLeaderError, ClientWriteError, ForwardToLeader, RaftError};
+use openraft::{BasicNode, Config, Raft};
+use tokio::time::Instant;
+
+use batch::{Batch, Batches};
+use cache_reports::CacheReports;
+pub use cache_reports::{CacheReport, REPORT_AGE_MAX};
+#[cfg(any(test, feature = "simulation"))]
+pub use disk::Disk;
+use log::Log;
+pub use members::Place;
+pub use network::Peers;
+use orchestrator_runtime::clock::now_ms;
+use orchestrator_state::{Change, Command, Done, Entry, Outcome, Refused};
+use quorum_contact::QuorumContact;
+pub use state_machine::Replica;
+use state_machine::StateMachine;
+
+openraft::declare_raft_types!(
+    pub(crate) Types:
+        D = Batch,
+        R = Vec<Outcome>,
+        NodeId = NodeId,
+        Node = BasicNode,
+        SnapshotData = Vec<u8>,
+);
+
+const FILE: &str = "raft.redb";
+const NO_QUORUM: &str = "no quorum: this node cannot reach a majority of the voters; `blixard nodes` names the missing nodes";
+const LEADER_CHANGED: &str = "the leader changed during the request";
+/// How long to wait for a leader before reporting that there is none.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(15);
+/// How long a request waits for an election to finish.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How long to wait for this node to catch up with the leader.
+const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// This node's handle to the Raft cluster.
+#[derive(Clone)]
+pub struct Cluster {
+    raft: Raft<Types>,
+    batches: Batches,
+    replica: Arc<Replica>,
+    peers: Peers,
+    led: QuorumContact,
+    log: Log,
+    cache_reports: CacheReports,
+    /// Empty until this node has received it.
+    pub keyring: tokio::sync::watch::Sender<super::keyring::Keyring>,
+    /// This process has committed an entry as leader.
+    has_committed: Arc<AtomicBool>,
+    pub me: NodeId,
+}
+
+impl std::fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Cluster(node {})", self.me)
+    }
+}
+
+/// The Raft data and node ID stored in a data directory.
+#[derive(Clone, Debug)]
+pub struct Stored(Log);
+
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    #[error("{file}: {why}; is another blixardd using this data directory?")]
+    File { file: String, why: String },
+    #[error("cannot start Raft: {0}")]
+    Raft(String),
+    #[error("the cluster has no leader; check that a majority of its nodes is running")]
+    NoLeader,
+}
+
+/// Why a command failed or has an unknown outcome.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum AskError {
+    #[error(transparent)]
+    Refused(#[from] Refused),
+    /// The command may still be applied: retry with the same ID.
+    #[error("the cluster is unavailable ({0}); try again")]
+    Unavailable(String),
+    #[error("invalid request: {0}")]
+    Senseless(String),
+    #[error("some nodes do not support this request; upgrade blixardd on all nodes first")]
+    TooNew,
+}
+
+impl AskError {
+    fn unavailable(error: &dyn std::fmt::Display) -> Self {
+        // Another node's error already has this wording around its cause.
+        let text = error.to_string();
+        let cause = text
+            .strip_prefix("the cluster is unavailable (")
+            .and_then(|it| it.strip_suffix("); try again"));
+        Self::Unavailable(cause.unwrap_or(&text).to_owned())
+    }
+}
+
+/// Followers get one heartbeat interval to confirm the leader, which a busy one can miss.
+async fn may_confirm_again(began: Instant) -> bool {
+    tokio::time::sleep(LOOK_EVERY).await;
+    began.elapsed() < Duration::from_millis(500)
+}
+
+impl From<ClientError> for AskError {
+    fn from(error: ClientError) -> Self {
+        Self::unavailable(&error)
+    }
+}
+
+impl Stored {
+    /// Opens the stored data, or creates it with a new node ID.
+    pub fn open(folder: &Path) -> Result<Self, OpenError> {
+        let path = folder.join(FILE);
+        let log = Log::open(&path).map_err(|error| OpenError::File {
+            file: path.display().to_string(),
+            why: error.to_string(),
+        })?;
+        Ok(Self(log))
+    }
+
+    /// Opens a simulated disk.
+    #[cfg(any(test, feature = "simulation"))]
+    pub fn in_memory(disk: &Disk, node: NodeId) -> Self {
+        Self(Log::in_memory(disk, node))
+    }
+
+    pub fn node(&self) -> NodeId {
+        self.0.node()
+    }
+
+    /// Whether the stored vote is for this node. Distinguishes a node that founded a cluster from one waiting to join.
+    pub fn has_led(&self) -> bool {
+        self.0.has_voted_for(self.0.node())
+    }
+}
+
+impl Cluster {
+    /// Starts Raft. There may be no leader yet: see [`Cluster::wait_for_a_leader`].
+    pub async fn open(
+        stored: Stored,
+        peers: Peers,
+        timeouts: RaftConfig,
+    ) -> Result<Self, OpenError> {
+        let Stored(log) = stored;
+        let me = log.node();
+        let raft_error = |error: &dyn std::fmt::Display| OpenError::Raft(error.to_string());
+        let machine = StateMachine::open(log.clone()).map_err(|error| raft_error(&error))?;
+        let replica = machine.replica();
+        let config = Config {
+            cluster_name: "blixard".to_owned(),
+            heartbeat_interval: timeouts.heartbeat_ms,
+            election_timeout_min: timeouts.election_min_ms,
+            election_timeout_max: timeouts.election_max_ms,
+            snapshot_policy: openraft::SnapshotPolicy::Never,
+            ..Config::default()
+        };
+        let config = Arc::new(config.validate().map_err(|error| raft_error(&error))?);
+        let raft = Raft::new(me, config, peers.clone(), log.clone(), machine).await;
+        let raft = raft.map_err(|error| raft_error(&error))?;
+        let led = QuorumContact::new();
+        tokio::spawn(led.clone().follow(raft.metrics(), me));
+        tokio::spawn(keep_compacting(raft.clone(), Arc::clone(&replica)));
+        peers.know(led.clone());
+        Ok(Self {
+            batches: Batches::new(raft.clone()),
+            raft,
+            replica,
+            peers,
+            led,
+            log,
+            cache_reports: CacheReports::default(),
+            keyring: tokio::sync::watch::Sender::default(),
+            has_committed: Arc::default(),
+            me,
+        })
+    }
+
+    /// Waits until there is a leader and this node has applied all committed entries.
+    pub async fn wait_for_a_leader(&self) -> Result<(), OpenError> {
+        let wait = self.raft.wait(Some(LEADER_WAIT_MAX));
+        let led = wait.metrics(|it| it.current_leader.is_some(), "a leader");
+        led.await.map_err(|_late| OpenError::NoLeader)?;
+        if let Err(error) = self.current().await {
+            tracing::debug!(%error, "the leader has no quorum yet");
+            return Err(OpenError::NoLeader);
+        }
+        Ok(())
+    }
+
+    /// Replicates a command and returns its outcome.
+    pub async fn ask(&self, id: Option<String>, command: Command) -> Result<Done, AskError> {
+        self.replicate(id, command.into()).await
+    }
+
+    /// Like [`Self::ask`], for any change. When it returns, the local state includes the change.
+    pub async fn submit(
+        &self,
+        id: Option<String>,
+        change: impl Into<Change>,
+    ) -> Result<Done, AskError> {
+        let done = self.replicate(id, change.into()).await?;
+        self.current().await.map(|_| done)
+    }
+
+    async fn replicate(&self, id: Option<String>, command: Change) -> Result<Done, AskError> {
+        if !command.is_supported(self.replica.look(|state| state.schema)) {
+            return Err(AskError::TooNew);
+        }
+        let request = Entry {
+            id,
+            at_ms: now_ms(),
+            command,
+        };
+        // An entry that cannot be deserialized would stop every node that has it, again at every restart.
+        let written = serde_json::to_vec(&request).expect("a document");
+        serde_json::from_slice::<Batch>(&written)
+            .map_err(|error| AskError::Senseless(error.to_string()))?;
+        // Boxed to keep the callers' futures small.
+        Ok(self.propose(request).await??)
+    }
+
+    /// Commits a leader decision without forwarding. A partitioned leader considers all other nodes lost, and its
+    /// decisions must not reach the new leader.
+    pub async fn decide(&self, command: Change) -> Result<Done, AskError> {
+        let request = Entry {
+            id: None,
+            at_ms: now_ms(),
+            command,
+        };
+        match self.batches.write(request).await {
+            Some(Ok(outcome)) => Ok(outcome?),
+            Some(Err(error)) => Err(AskError::unavailable(&error)),
+            None => Err(AskError::unavailable(&"the Raft log has stopped")),
+        }
+    }
+
+    /// Proposes an entry that another node forwarded.
+    pub async fn propose_for_peer(&self, mut request: Entry) -> Result<Outcome, AskError> {
+        request.restamp(now_ms());
+        self.propose(request).await
+    }
+
+    pub async fn propose(&self, request: Entry) -> Result<Outcome, AskError> {
+        let began = Instant::now();
+        loop {
+            let to = match self.batches.write(request.clone()).await {
+                Some(Ok(outcome)) => return Ok(outcome),
+                Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => to,
+                Some(Err(error)) => return Err(AskError::unavailable(&error)),
+                None => return Err(AskError::unavailable(&"the Raft log has stopped")),
+            };
+            if is_between_leaders(&to, began).await {
+                continue;
+            }
+            let body = serde_json::to_value(&request).expect("a document");
+            let leader = self.leader(&to)?;
+            let asked = leader.ask(hyper::Method::POST, "/cluster/propose", Some(&body));
+            match self.unless_replaced(&to, Box::pin(asked)).await {
+                Some(outcome) => return Ok(outcome?),
+                // The old leader may have committed it, so only a request with an ID can be repeated.
+                None if request.id.is_some() && began.elapsed() < LEADER_WAIT_MAX => {}
+                None => return Err(AskError::unavailable(&LEADER_CHANGED)),
+            }
+        }
+    }
+
+    /// Linearizable read: the state includes every command that any node acknowledged before this call.
+    pub async fn current(&self) -> Result<&Replica, AskError> {
+        let began = Instant::now();
+        loop {
+            let to = match self.raft.ensure_linearizable().await {
+                Ok(_) => return self.commit_once().await.map(|()| &*self.replica),
+                Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => to,
+                Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
+                    if may_confirm_again(began).await {
+                        continue;
+                    }
+                    return Err(AskError::unavailable(&NO_QUORUM));
+                }
+                Err(error) => return Err(AskError::unavailable(&error)),
+            };
+            if is_between_leaders(&to, began).await {
+                continue;
+            }
+            let leader = self.leader(&to)?;
+            let index = leader.ask(hyper::Method::GET, "/cluster/index", None);
+            let index: Option<u64> = match self.unless_replaced(&to, Box::pin(index)).await {
+                Some(index) => index?,
+                None if began.elapsed() < LEADER_WAIT_MAX => continue,
+                None => return Err(AskError::unavailable(&LEADER_CHANGED)),
+            };
+            let wait = self.raft.wait(Some(CATCH_UP_WAIT_MAX));
+            let applied = wait.applied_index_at_least(index, "the leader's log index");
+            let behind = "this node lags behind the leader, or has left the cluster";
+            applied
+                .await
+                .map_err(|_late| AskError::unavailable(&behind))?;
+            return Ok(&self.replica);
+        }
+    }
+
+    /// Gives a forwarded request up when another node becomes the leader. A host that is off would never respond.
+    async fn unless_replaced<T>(
+        &self,
+        leader: &ForwardToLeader<NodeId, BasicNode>,
+        request: impl Future<Output = Result<T, ClientError>>,
+    ) -> Option<Result<T, ClientError>> {
+        let request = async {
+            let (deadline, response) = (Instant::now() + ELECTION_WAIT_MAX, request.await);
+            if let Err(ClientError::Unreachable { .. }) = response {
+                tokio::time::sleep_until(deadline).await;
+            }
+            response
+        };
+        let mut metrics = self.raft.server_metrics();
+        // The metrics can lag behind the response that named the leader.
+        let known = metrics.borrow().current_leader;
+        let replaced = async {
+            metrics
+                .wait_for(|it| ![None, known, leader.leader_id].contains(&it.current_leader))
+                .await
+                .is_ok()
+        };
+        tokio::select! {
+            biased;
+            response = request => Some(response),
+            true = replaced => None,
+        }
+    }
+
+    /// The log index that a follower must apply for a linearizable read. Leader only.
+    pub async fn index(&self) -> Result<Option<u64>, AskError> {
+        let has_committed = self.has_committed.load(Ordering::Acquire);
+        let index = self.read_index().await?;
+        if has_committed {
+            return Ok(index);
+        }
+        self.commit_once().await?;
+        self.read_index().await
+    }
+
+    async fn read_index(&self) -> Result<Option<u64>, AskError> {
+        let began = Instant::now();
+        loop {
+            match self.raft.get_read_log_id().await {
+                Ok((index, _)) => return Ok(index.map(|it| it.index)),
+                Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))
+                    if may_confirm_again(began).await => {}
+                Err(RaftError::APIError(_)) => return Err(AskError::unavailable(&NO_QUORUM)),
+                Err(error) => return Err(AskError::unavailable(&error)),
+            }
+        }
+    }
+
+    /// A leader that restarts keeps its term, but not its commit index. Until it commits a new entry, its read index
+    /// can be older than writes that it acknowledged before the restart.
+    async fn commit_once(&self) -> Result<(), AskError> {
+        if !self.has_committed.load(Ordering::Acquire) {
+            let write = Box::pin(self.raft.client_write(Batch(Vec::new())));
+            let Ok(Ok(_)) = tokio::time::timeout(CATCH_UP_WAIT_MAX, write).await else {
+                return Err(AskError::unavailable(&NO_QUORUM));
+            };
+            self.has_committed.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Logs a warning about a VM, and adds it to the cluster's events if that is possible now.
+    pub async fn warn(&self, vm: &blixard_api::model::Name, what: String) {
+        tracing::warn!(%vm, "{what}");
+        drop(
+            self.ask(
+                None,
+                Command::Warn {
+                    vm: vm.clone(),
+                    what,
+                },
+            )
+            .await,
+        );
+    }
+
+    pub fn node_name(&self) -> String {
+        let name = self
+            .replica
+            .look(|state| Some(state.nodes.get(&self.me)?.name.to_string()));
+        name.unwrap_or_else(|| self.me.to_string())
+    }
+
+    /// The best available state without a quorum, for display only.
+    ///
+    /// The commit index is not stored, so after a restart Raft applies nothing until it has a leader. In that case the
+    /// state comes from the whole local log, whose last entries may never be committed.
+    pub async fn last_known(&self) -> orchestrator_state::State {
+        use openraft::RaftLogReader as _;
+        let (applied, mut state) = self
+            .replica
+            .scan(|state| {
+                let applied = self.raft.metrics().borrow().last_applied;
+                (applied, state.clone())
+            })
+            .await;
+        if self.led_at().is_none() {
+            let next = applied.map_or(0, |it| it.index + 1);
+            for entry in self
+                .log
+                .clone()
+                .try_get_log_entries(next..)
+                .await
+                .unwrap_or_default()
+            {
+                if let openraft::EntryPayload::Normal(Batch(requests)) = entry.payload {
+                    for request in &requests {
+                        drop(state.apply_entry(request));
+                    }
+                }
+            }
+        }
+        state
+    }
+
+    /// The local state, which may be stale.
+    pub fn known(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// The term, and the indexes of the last stored and the last applied entry.
+    pub fn position(&self) -> [u64; 3] {
+        let metrics = self.raft.metrics();
+        let it = metrics.borrow();
+        [
+            it.current_term,
+            it.last_log_index.unwrap_or(0),
+            it.last_applied.map_or(0, |it| it.index),
+        ]
+    }
+
+    /// Replaces the log with a snapshot, so that joining nodes need not replay a very large entry.
+    pub async fn compact(&self) {
+        let [_, index, _] = self.position();
+        self.raft.trigger().snapshot().await.ok();
+        self.raft
+            .wait(Some(LEADER_WAIT_MAX + self.known().look(batch::allowance)))
+            .metrics(
+                |it| it.snapshot.is_some_and(|it| it.index >= index),
+                "a snapshot",
+            )
+            .await
+            .ok();
+        self.raft.trigger().purge_log(index).await.ok();
+    }
+
+    pub fn is_leader(&self) -> bool {
+        self.raft.metrics().borrow().current_leader == Some(self.me)
+    }
+
+    /// See [`State::steward`]. As with leaders, two nodes may briefly both believe it.
+    pub fn is_steward(&self) -> bool {
+        let leader = self.raft.metrics().borrow().current_leader;
+        leader.is_some_and(|it| self.known().look(|state| state.steward(it)) == self.me)
+    }
+
+    /// Time since this node last knew itself to be part of a quorum, as leader or follower.
+    pub fn cut_off_for(&self) -> Duration {
+        if self.ended().is_some() {
+            return Duration::MAX;
+        }
+        match self.is_alone() && self.is_leader() {
+            true => Duration::ZERO,
+            false => self.led.elapsed(),
+        }
+    }
+
+    /// Time of the last quorum contact, or `None` if there was none since the process started.
+    pub fn led_at(&self) -> Option<Instant> {
+        self.led.last()
+    }
+
+    /// Whether there is no other node.
+    pub fn is_alone(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        metrics.membership_config.membership().nodes().count() == 1
+    }
+
+    /// The error that stopped Raft, if any. Usually a disk failure.
+    pub fn ended(&self) -> Option<String> {
+        let metrics = self.raft.metrics();
+        let state = metrics.borrow().running_state.clone();
+        state.err().map(|error| error.to_string())
+    }
+
+    /// Time since a node last responded. Meaningful only on the leader.
+    pub fn silent_for(&self, node: NodeId) -> Option<Duration> {
+        self.peers.heard(node).map(|at| at.elapsed())
+    }
+
+    /// The time since this node's cold start or long loss of quorum ended, unless it has heard from `node` since.
+    pub fn unheard_since_outage(&self, node: NodeId) -> Option<Duration> {
+        let regained = self.led.regained();
+        let is_heard = self.peers.heard(node).is_some_and(|at| at >= regained);
+        (!is_heard).then(|| regained.elapsed())
+    }
+
+    fn leader(&self, to: &ForwardToLeader<NodeId, BasicNode>) -> Result<Client, AskError> {
+        let none = || AskError::unavailable(&NO_QUORUM);
+        let (id, node) = to.leader_id.zip(to.leader_node.as_ref()).ok_or_else(none)?;
+        let client = self.peers.client(id, &node.addr);
+        client.map_err(|error| AskError::unavailable(&error))
+    }
+
+    /// Shuts Raft down; no writes follow.
+    pub async fn close(self) {
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(%error, "Raft did not shut down cleanly");
+        }
+    }
+}
+
+/// During an election, sleeps briefly and returns true, up to `ELECTION_WAIT_MAX`. The request has had no effect, so
+/// the caller can retry.
+async fn is_between_leaders(to: &ForwardToLeader<NodeId, BasicNode>, began: Instant) -> bool {
+    let is_between = to.leader_id.is_none() && began.elapsed() < ELECTION_WAIT_MAX;
+    if is_between {
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    is_between
+}
+
+/// A snapshot's cost grows with the VMs, so the entries between two do as well. Returns when Raft stops.
+async fn keep_compacting(raft: Raft<Types>, replica: Arc<Replica>) {
+    const ENTRIES_MIN: u64 = 5000;
+    let (mut metrics, mut requested) = (raft.data_metrics(), 0);
+    while metrics.changed().await.is_ok() {
+        let [applied, saved] = {
+            let now = metrics.borrow();
+            [now.last_applied, now.snapshot].map(|it| it.map_or(0, |it| it.index))
+        };
+        let entries = applied.saturating_sub(saved.max(requested));
+        if entries >= ENTRIES_MIN && entries >= replica.look(|state| state.vms.len() as u64 / 20) {
+            requested = applied;
+            raft.trigger().snapshot().await.ok();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blixard_api::model::Resources;
+
+    async fn open(folder: &Path) -> Cluster {
+        let stored = Stored::open(folder).expect("a folder of ours");
+        let cluster = Cluster::open(stored, Peers::new(None), RaftConfig::default()).await;
+        let cluster = cluster.expect("opened");
+        cluster.found("").await.expect("a cluster of one");
+        cluster.wait_for_a_leader().await.expect("itself");
+        cluster
+    }
+
+    fn join(node: NodeId, memory_mb: u64) -> Command {
+        Command::Join {
+            node,
+            name: "a".parse().expect("a name"),
+            resources: Resources { cpus: 1, memory_mb },
+            labels: blixard_api::model::Labels::new(),
+            taints: std::collections::BTreeSet::new(),
+            schema: 1,
+        }
+    }
+
+    #[tokio::test]
+    async fn what_was_answered_is_there_after_a_start() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let cluster = open(folder.path()).await;
+        let me = cluster.me;
+        let id = Some("once".to_owned());
+        let done = cluster.ask(id.clone(), join(me, 100)).await.expect("done");
+        cluster.close().await;
+        let stored = Stored::open(folder.path()).expect("whole");
+        assert!(stored.has_led());
+        drop(stored);
+
+        let cluster = open(folder.path()).await;
+        assert_eq!(cluster.me, me);
+        let memory = |replica: &Replica| replica.look(|state| state.nodes[&me].resources.memory_mb);
+        assert_eq!(memory(cluster.current().await.expect("current")), 100);
+        let again = cluster.ask(id, join(me, 200)).await.expect("known");
+        assert_eq!(again, done);
+        assert_eq!(memory(cluster.known()), 100);
+        cluster.close().await;
+    }
+
+    #[tokio::test]
+    async fn what_nobody_could_read_is_not_written() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let cluster = open(folder.path()).await;
+        let spec = r#"{"name": "web", "disks": [{"name": "web"}]}"#;
+        let mut spec: blixard_api::model::VmSpec = serde_json::from_str(spec).expect("a machine");
+        spec.disks.push(spec.disks[0].clone());
+        let refused = cluster.ask(None, Command::Create { spec }).await;
+        let refused = refused.expect_err("two disks of one name").to_string();
+        assert!(refused.contains("duplicate disk `web`"), "{refused}");
+        let joined = cluster.ask(None, join(cluster.me, 1)).await;
+        joined.expect("the cluster goes on");
+        cluster.close().await;
+        open(folder.path()).await.close().await;
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_is_as_good_as_the_log() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let cluster = open(folder.path()).await;
+        for memory_mb in 1..=20 {
+            let joined = cluster.ask(None, join(cluster.me, memory_mb)).await;
+            joined.expect("done");
+        }
+        let raft = &cluster.raft;
+        raft.trigger().snapshot().await.expect("asked for");
+        let wait = raft.wait(Some(LEADER_WAIT_MAX));
+        let made = wait.metrics(|it| it.snapshot.is_some(), "a snapshot").await;
+        made.expect("made");
+        let before = cluster.known().look(Clone::clone);
+        cluster.close().await;
+        let cluster = open(folder.path()).await;
+        assert_eq!(cluster.known().look(Clone::clone), before);
+        cluster.close().await;
+    }
+}

@@ -1,0 +1,275 @@
+//! The Raft state machine, and the local replica that the rest of the node reads.
+
+#![expect(
+    clippy::disallowed_types,
+    reason = "Raft's own task writes the state, and others look: held for no longer than that takes"
+)]
+
+use std::sync::{Arc, PoisonError, RwLock};
+
+use blixard_api::model::NodeId;
+use openraft::storage::RaftStateMachine;
+use openraft::{
+    AnyError, BasicNode, Entry, EntryPayload, LogId, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
+    StorageError, StorageIOError, StoredMembership,
+};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::Types;
+use super::batch::Batch;
+use super::log::{Log, SNAPSHOT, blocking};
+use crate::encoding;
+use orchestrator_state::{Outcome, SCHEMA, State};
+
+type Stored<T> = Result<T, StorageError<NodeId>>;
+type Membership = StoredMembership<NodeId, BasicNode>;
+
+/// The state of the cluster as this node has it.
+#[derive(Debug)]
+pub struct Replica {
+    state: RwLock<State>,
+    revision: watch::Sender<u64>,
+    /// Held by a scan or an update. An update that waited for the lock itself would block every reader.
+    turn: tokio::sync::Semaphore,
+}
+
+impl Replica {
+    pub fn of(state: State) -> Self {
+        Self {
+            revision: watch::Sender::new(state.revision),
+            state: RwLock::new(state),
+            turn: tokio::sync::Semaphore::new(1),
+        }
+    }
+
+    /// Reads the state under a lock that blocks updates, so the closure must be short.
+    pub fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+        look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Like [`Self::look`], for work that grows with the cluster. Updates wait meanwhile, but readers and heartbeats do not.
+    pub async fn scan<T>(&self, scan: impl FnOnce(&State) -> T) -> T {
+        let _turn = self.turn.acquire().await;
+        blocking(|| self.look(scan))
+    }
+
+    /// Subscribes to revision changes.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.revision.subscribe()
+    }
+
+    pub fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let outcome = change(&mut state);
+        let revision = state.revision;
+        drop(state);
+        self.revision.send_if_modified(|known| {
+            let is_new = *known != revision;
+            *known = revision;
+            is_new
+        });
+        outcome
+    }
+}
+
+/// Applies committed entries to the replica.
+#[derive(Debug)]
+pub(super) struct StateMachine {
+    log: Log,
+    replica: Arc<Replica>,
+    applied: Option<LogId<NodeId>>,
+    membership: Membership,
+}
+
+/// A snapshot, as stored and as sent to a lagging node.
+#[derive(Serialize, Deserialize)]
+struct Stand<S = State> {
+    meta: SnapshotMeta<NodeId, BasicNode>,
+    state: S,
+}
+
+/// The cluster's schema is too new: applying further entries would make this replica diverge.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the cluster uses schema {theirs}, but this blixardd supports only up to {SCHEMA}; install the version that the other nodes run"
+)]
+struct TooOld {
+    theirs: u32,
+}
+
+fn check(schema: u32) -> Result<(), TooOld> {
+    match schema {
+        0..=SCHEMA => Ok(()),
+        theirs => Err(TooOld { theirs }),
+    }
+}
+
+impl Stand {
+    fn known(self) -> Result<Self, TooOld> {
+        check(self.state.schema).map(|()| self)
+    }
+}
+
+impl StateMachine {
+    /// Loads the latest snapshot; Raft replays the later entries.
+    pub(super) fn open(log: Log) -> Result<Self, String> {
+        let stored = log.raw_fact(SNAPSHOT).map_err(|error| error.to_string())?;
+        let stand = stored.as_deref().map(read).transpose();
+        let stand = stand.map_err(|error| error.to_string())?;
+        let (meta, state) = stand.map_or_else(Default::default, |it| (it.meta, it.state));
+        Ok(Self {
+            log,
+            replica: Arc::new(Replica::of(state)),
+            applied: meta.last_log_id,
+            membership: meta.last_membership,
+        })
+    }
+
+    pub(super) fn replica(&self) -> Arc<Replica> {
+        Arc::clone(&self.replica)
+    }
+}
+
+impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotBuilder = SnapshotWriter;
+
+    async fn applied_state(&mut self) -> Stored<(Option<LogId<NodeId>>, Membership)> {
+        Ok((self.applied, self.membership.clone()))
+    }
+
+    async fn apply<I>(&mut self, entries: I) -> Stored<Vec<Vec<Outcome>>>
+    where
+        I: IntoIterator<Item = Entry<Types>> + Send,
+        I::IntoIter: Send,
+    {
+        let (mut outcomes, _turn) = (Vec::new(), self.replica.turn.acquire().await);
+        for entry in entries {
+            self.applied = Some(entry.log_id);
+            outcomes.push(match entry.payload {
+                EntryPayload::Normal(Batch(requests)) => {
+                    let all = |state: &mut State| {
+                        requests.iter().map(|it| state.apply_entry(it)).collect()
+                    };
+                    self.replica.change(all)
+                }
+                EntryPayload::Membership(membership) => {
+                    self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                    Vec::new()
+                }
+                EntryPayload::Blank => Vec::new(),
+            });
+            // A newer version may have raised the schema in this log.
+            check(self.replica.look(|state| state.schema))
+                .map_err(|error| StorageIOError::apply(entry.log_id, AnyError::new(&error)))?;
+        }
+        Ok(outcomes)
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
+        let meta = SnapshotMeta {
+            last_log_id: self.applied,
+            last_membership: self.membership.clone(),
+            snapshot_id: self.applied.map_or(0, |it| it.index).to_string(),
+        };
+        let stored = |state: &State| {
+            encoding::encode(
+                &Stand {
+                    meta: meta.clone(),
+                    state,
+                },
+                state,
+            )
+        };
+        SnapshotWriter {
+            log: self.log.clone(),
+            bytes: self
+                .replica
+                .scan(stored)
+                .await
+                .expect("the state is serializable"),
+            meta,
+        }
+    }
+
+    async fn begin_receiving_snapshot(&mut self) -> Stored<Box<Vec<u8>>> {
+        Ok(Box::default())
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta<NodeId, BasicNode>,
+        snapshot: Box<Vec<u8>>,
+    ) -> Stored<()> {
+        let stand = match read(&snapshot) {
+            Ok(stand) => keep(&self.log, meta, *snapshot).await.map(|()| stand),
+            Err(error) => Err(StorageIOError::read_snapshot(None, error).into()),
+        };
+        let stand = stand.inspect_err(|_| self.log.give_up_snapshot())?;
+        self.applied = meta.last_log_id;
+        self.membership = meta.last_membership.clone();
+        let _turn = self.replica.turn.acquire().await;
+        blocking(|| {
+            drop(
+                self.replica
+                    .change(|state| std::mem::replace(state, stand.state)),
+            );
+        });
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> Stored<Option<Snapshot<Types>>> {
+        let failed = |error| StorageIOError::read_snapshot(None, error);
+        let Some(bytes) = self
+            .log
+            .raw_fact(SNAPSHOT)
+            .map_err(|it| failed(AnyError::new(&it)))?
+        else {
+            return Ok(None);
+        };
+        let meta = read_meta(&bytes).map_err(|it| failed(AnyError::new(&it)))?;
+        Ok(Some(Snapshot {
+            meta,
+            snapshot: Box::new(bytes),
+        }))
+    }
+}
+
+/// Saves the state captured when the snapshot was requested.
+#[derive(Debug)]
+pub(super) struct SnapshotWriter {
+    log: Log,
+    meta: SnapshotMeta<NodeId, BasicNode>,
+    bytes: Vec<u8>,
+}
+
+impl RaftSnapshotBuilder<Types> for SnapshotWriter {
+    async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
+        keep(&self.log, &self.meta, self.bytes.clone()).await?;
+        Ok(Snapshot {
+            meta: self.meta.clone(),
+            snapshot: Box::new(self.bytes.clone()),
+        })
+    }
+}
+
+/// Every version writes `meta` first, so the state need not be parsed.
+fn read_meta(snapshot: &[u8]) -> std::io::Result<SnapshotMeta<NodeId, BasicNode>> {
+    let mut json = encoding::json(snapshot)?;
+    std::io::BufRead::skip_until(&mut json, b':')?;
+    Ok(Deserialize::deserialize(
+        &mut serde_json::Deserializer::from_reader(json),
+    )?)
+}
+
+fn read(snapshot: &[u8]) -> Result<Stand, AnyError> {
+    let stand: Stand =
+        blocking(|| encoding::decode(snapshot)).map_err(|error| AnyError::new(&error))?;
+    stand.known().map_err(|error| AnyError::new(&error))
+}
+
+async fn keep(log: &Log, meta: &SnapshotMeta<NodeId, BasicNode>, snapshot: Vec<u8>) -> Stored<()> {
+    let index = meta.last_log_id.map_or(0, |it| it.index);
+    let kept = log.keep_snapshot(index, snapshot).await;
+    kept.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)).into())
+}

@@ -1,0 +1,762 @@
+//! The node agent: reconciles this node's VMs with the cluster's desired state, one step per VM at a time.
+//!
+//! It compares desired and actual state, and [`plan`] picks the next step. Every step is idempotent, so the process may
+//! crash at any point and recover by observing the VMs again. Steps of different VMs run concurrently.
+
+pub mod cache_report;
+pub mod conditions;
+mod devices;
+mod disks;
+mod grouping;
+pub mod guard;
+pub mod holds;
+pub mod hotplug;
+pub mod idle;
+mod images;
+mod instance;
+pub mod memory_volume;
+pub mod migration;
+pub mod plan;
+mod rbd_fencing;
+mod suspend;
+mod sweep;
+mod takeover;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use blixard_api::model::{Generation, Name, NodeId};
+use futures_util::StreamExt as _;
+use futures_util::future::LocalBoxFuture;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::Instant;
+
+use crate::storage::{DiskError, Storage};
+use orchestrator_cluster::raft::{AskError, Cluster};
+use orchestrator_state::{
+    Cause, Change, Command, FailoverChange, Found, Phase, Refused, State, Vm, Wanted,
+};
+use orchestrator_vmm::memory::Paging;
+use orchestrator_vmm::{Hypervisor, HypervisorError, Status, VmInstance};
+use plan::{Here, Leg, Step};
+
+/// Poll interval. A VM can change state without a notification, as when its guest powers off.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// A VM whose hypervisor has not responded for this long is reported as failed.
+const SILENT_MAX: Duration = Duration::from_secs(30);
+
+/// How often a VM that no node could resume tries them all again.
+const RETRY_NODES_INTERVAL: Duration = Duration::from_secs(120);
+
+/// Runs the VMs that are placed on this node.
+#[derive(Debug)]
+pub struct Agent<H, D> {
+    pub cluster: Cluster,
+    pub hypervisor: H,
+    pub disks: D,
+    /// Receives unpublished writes that a failover left on this node, if no fork can take them.
+    pub salvage_dir: std::path::PathBuf,
+    /// One task saves salvage at a time.
+    pub salvaging: tokio::sync::Semaphore,
+    pub holds: holds::Holds,
+    pub guests: crate::guest::Guests,
+    /// Holds this node's copies of the images' kernels and initrds.
+    pub images_dir: std::path::PathBuf,
+    /// One download into `images_dir` at a time.
+    pub fetching: tokio::sync::Semaphore,
+    pub overlay: orchestrator_network::Overlay,
+    pub uefi_firmware: Option<std::path::PathBuf>,
+    pub nix: crate::storage::nix::NixCache,
+}
+
+/// Per-VM state kept between steps. Losing it in a restart only causes a delay.
+#[derive(Clone, Copy, Debug, Default)]
+struct Memory {
+    /// When the power button was first pressed for the current shutdown.
+    stopping_since: Option<Instant>,
+    /// When the power button was last pressed. Kept until the VM exits, even if the stop is cancelled.
+    pressed_at: Option<Instant>,
+    /// Since when a VM that this node owns has been unresponsive or waiting for its migrated memory.
+    unheard_since: Option<Instant>,
+    status: Option<Status>,
+    failed_at: Option<Instant>,
+    /// Since when every step has failed.
+    failing_since: Option<Instant>,
+    /// Non-retryable failures since the last successful step, such as a refusal to release a disk.
+    refusals: u32,
+}
+
+impl Memory {
+    fn observe(&mut self, vm: &Vm, actual: Option<&VmInstance>) {
+        let waits = actual.is_some_and(|it| matches!(it.status, Status::Incoming | Status::Silent));
+        // The time for which a hypervisor stalled does not count against its incoming memory.
+        let status = actual.map(|it| it.status);
+        let is_same = std::mem::replace(&mut self.status, status) == status;
+        let since = self
+            .unheard_since
+            .filter(|_| is_same)
+            .unwrap_or_else(Instant::now);
+        self.unheard_since = (waits && vm.moving.is_none()).then_some(since);
+    }
+}
+
+/// An export counts a killed client as connected for a few seconds. More refusals than this are treated as permanent.
+const REFUSALS_MAX: u32 = 4;
+
+/// Why a step failed.
+#[derive(Debug, thiserror::Error)]
+pub enum StepError {
+    #[error(transparent)]
+    Vmm(#[from] HypervisorError),
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    #[error(transparent)]
+    Cluster(#[from] AskError),
+    /// This node lacks something that the VM requires. Another node may have it.
+    #[error("this node cannot open {0}")]
+    Lacks(String),
+    /// The hypervisor did not start, and another node is to try.
+    #[error(transparent)]
+    Launch(HypervisorError),
+}
+
+impl StepError {
+    /// Whether a retry on this node would fail in the same way.
+    fn is_unfit(&self) -> bool {
+        match self {
+            Self::Disk(error) => error.is_final,
+            Self::Lacks(_) | Self::Launch(_) => true,
+            Self::Vmm(_) | Self::Cluster(_) => false,
+        }
+    }
+}
+
+type Ended = (Name, Step, Result<(), StepError>);
+
+/// Steps in progress, and finished steps whose results are not processed yet.
+#[derive(Default)]
+struct Steps<'a> {
+    running: FuturesUnordered<LocalBoxFuture<'a, Ended>>,
+    ended: Vec<Ended>,
+}
+
+impl Steps<'_> {
+    /// Awaits `work` while polling the steps. A VM's control socket serves one client at a time, so if `work` waited for
+    /// an unpolled step to release it, both would block until a timeout, and a migrating VM would stay paused that long.
+    async fn beside<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            tokio::select! {
+                done = &mut work => return done,
+                Some(ended) = self.running.next() => self.ended.push(ended),
+            }
+        }
+    }
+}
+
+impl<H: Hypervisor, D: Storage> Agent<H, D> {
+    /// Runs the reconciliation loop. Never returns.
+    pub async fn run(&self) {
+        let (mut changes, mut holds) = (self.cluster.known().changes(), self.holds.changes());
+        let mut memories: BTreeMap<Name, Memory> = BTreeMap::new();
+        let mut steps = Steps::default();
+        let mut busy: BTreeSet<Name> = BTreeSet::new();
+        let mut strangers: BTreeSet<Name> = BTreeSet::new();
+        let mut incoming: BTreeMap<Name, Vm> = BTreeMap::new();
+        loop {
+            match steps.beside(self.hypervisor.list()).await {
+                Ok(machines) => {
+                    // A lost node's VMs are or will be evicted, so no step starts until the leader sees the node again.
+                    let cut_off_for = self.cluster.cut_off_for();
+                    let held_for = if self.is_lost() {
+                        Duration::MAX
+                    } else {
+                        cut_off_for
+                    };
+                    for (vm, actual) in self.seen(&machines) {
+                        let name = vm.spec.name.clone();
+                        let memory = memories.entry(name.clone()).or_default();
+                        if busy.contains(&name) || self.holds.contains(&name) {
+                            continue;
+                        }
+                        memory.observe(&vm, actual);
+                        if let Some(step) = self.next_step(&vm, actual, memory, held_for) {
+                            if step == Step::Receive {
+                                incoming.insert(name.clone(), vm.clone());
+                            }
+                            busy.insert(name);
+                            let step = self.perform(vm, actual.cloned(), step);
+                            steps.running.push(Box::pin(step));
+                        }
+                    }
+                    let is_active = |name: &Name| {
+                        busy.contains(name) || machines.iter().any(|it| it.name == *name)
+                    };
+                    for vm in self.aborted(&mut incoming, is_active) {
+                        busy.insert(vm.spec.name.clone());
+                        steps.running.push(Box::pin(self.cancel_receive(vm)));
+                    }
+                    if cut_off_for < plan::LEASE {
+                        let idle = machines.iter().filter(|it| !busy.contains(&it.name));
+                        let held = self.hold_strangers(idle, &mut strangers);
+                        steps.beside(held).await;
+                    }
+                }
+                Err(error) => {
+                    tracing::error!(%error, "cannot list the running VMs; check the permissions and disk of the data directory");
+                }
+            }
+            if steps.ended.is_empty() {
+                tokio::select! {
+                    _ = changes.changed() => {}
+                    _ = holds.changed() => {}
+                    Some(ended) = steps.running.next() => steps.ended.push(ended),
+                    () = tokio::time::sleep(LOOK_EVERY) => {}
+                }
+            }
+            // These VMs may take their next step only now: the listing above may predate these results.
+            while let Some((name, step, outcome)) = steps.ended.pop() {
+                busy.remove(&name);
+                let memory = memories.entry(name.clone()).or_default();
+                let remembered = Box::pin(self.remember(&name, memory, step, outcome));
+                steps.beside(remembered).await;
+            }
+        }
+    }
+
+    fn is_lost(&self) -> bool {
+        let is_lost = |state: &State| {
+            state
+                .nodes
+                .get(&self.cluster.me)
+                .is_some_and(|it| it.is_lost)
+        };
+        self.cluster.known().look(is_lost)
+    }
+
+    /// The planned step, except that a halted guest is reported as failed instead of running.
+    fn next_step(
+        &self,
+        vm: &Vm,
+        actual: Option<&VmInstance>,
+        memory: &Memory,
+        cut_off_for: Duration,
+    ) -> Option<Step> {
+        let step = next(vm, self.cluster.me, actual, memory, cut_off_for);
+        // A halted guest cannot react to its power button.
+        if step == Some(Step::PressAgain) && self.hypervisor.guest_failure(actual?).is_some() {
+            return Some(Step::End);
+        }
+        let is_steady = matches!(step, None | Some(Step::Tell(Found::Running)))
+            && matches!(vm.wanted, Wanted::Running | Wanted::Suspended)
+            && vm.moving.is_none();
+        let may_report = cut_off_for < plan::LEASE
+            && memory
+                .failed_at
+                .is_none_or(|at| at.elapsed() >= plan::TRY_AGAIN);
+        let silent_max = if vm.wanted == Wanted::Suspended {
+            orchestrator_vmm::STALL_MAX
+        } else {
+            SILENT_MAX
+        };
+        let failure = actual
+            .filter(|_| is_steady && may_report)
+            .and_then(|actual| match actual.status {
+                Status::Runs => self.hypervisor.guest_failure(actual),
+                Status::Silent if memory.unheard_since?.elapsed() >= silent_max => {
+                    Some("the hypervisor process is not responding".to_owned())
+                }
+                _ => None,
+            });
+        match failure {
+            Some(why) if vm.phase == Phase::Failed && vm.why.as_ref() == Some(&why) => None,
+            Some(why) => Some(Step::Tell(Found::Failed { why })),
+            None => step,
+        }
+    }
+
+    /// The VMs placed on or migrating to this node, each with its instance. Of two instances, the older comes first: it must be killed.
+    fn seen<'m>(&self, machines: &'m [VmInstance]) -> Vec<(Vm, Option<&'m VmInstance>)> {
+        let me = self.cluster.me;
+        self.cluster.known().look(|state| {
+            let here = state.on(me).cloned();
+            let actual = |vm: &Vm| machines.iter().find(|it| it.name == vm.spec.name);
+            here.map(|vm| {
+                let actual = actual(&vm);
+                (vm, actual)
+            })
+            .collect()
+        })
+    }
+
+    /// Kills instances of VMs that were deleted or now belong to another node. An instance unknown to the cluster is only
+    /// paused and logged, because it may hold the last copy of some data (protocol rule 40).
+    async fn hold_strangers(
+        &self,
+        machines: impl Iterator<Item = &VmInstance>,
+        known: &mut BTreeSet<Name>,
+    ) {
+        let me = self.cluster.me;
+        for machine in machines {
+            let place = self.cluster.known().look(|state| {
+                let vm = state.vms.get(&machine.name);
+                let may_return = |vm: &Vm| {
+                    vm.reclaimable()
+                        .is_some_and(|it| it.generation == machine.generation)
+                };
+                vm.map(|vm| vm.is_on(me) || may_return(vm)).or_else(|| {
+                    // The VM may have been deleted while this node was offline.
+                    state
+                        .has_deleted(&machine.name, machine.generation)
+                        .then_some(false)
+                })
+            });
+            let done = match place {
+                Some(true) => continue,
+                Some(false) => self.hypervisor.end(machine).await,
+                None => {
+                    if known.insert(machine.name.clone()) {
+                        tracing::error!(machine = %machine.name, "found a VM that is unknown to the cluster; it is paused and keeps its memory. To reuse its disks, create a VM with this name; otherwise kill its QEMU process");
+                    }
+                    match machine.status {
+                        Status::Runs => self.hypervisor.pause(machine).await,
+                        _ => continue,
+                    }
+                }
+            };
+            if let Err(error) = done {
+                tracing::warn!(machine = %machine.name, %error, "cannot kill the VM");
+            }
+        }
+    }
+
+    async fn perform(
+        &self,
+        vm: Vm,
+        actual: Option<VmInstance>,
+        step: Step,
+    ) -> (Name, Step, Result<(), StepError>) {
+        let name = vm.spec.name.clone();
+        tracing::debug!(machine = %name, ?step, "next");
+        let is_broken = |state: &State| state.condition_against(self.cluster.me, &vm).is_some();
+        let done = match self.try_to(&vm, actual.as_ref(), &step).await {
+            Err(StepError::Disk(error))
+                if step == Step::Start
+                    && self.cluster.known().look(is_broken)
+                    && !self.has_instance(&name).await =>
+            {
+                self.before_it_leaves(
+                    &vm,
+                    DiskError {
+                        is_final: true,
+                        ..error
+                    }
+                    .into(),
+                )
+                .await
+            }
+            Err(error) if error.is_unfit() && matches!(step, Step::Start | Step::Release) => {
+                self.before_it_leaves(&vm, error).await
+            }
+            done => done,
+        };
+        (name, step, done)
+    }
+
+    /// Drains the disks before this node reports that it cannot handle the VM. The next node takes the disks by force,
+    /// which would silently lose any unpublished writes.
+    async fn before_it_leaves(&self, vm: &Vm, why: StepError) -> Result<(), StepError> {
+        let started = vm
+            .placement
+            .map(|it| it.generation)
+            .filter(|it| vm.guest.started == Some(*it));
+        let mut must_drain = started.is_some();
+        for disk in &vm.spec.disks {
+            must_drain = must_drain || self.disks.has_unpublished(&disk.name).await;
+        }
+        if !must_drain {
+            return Err(why);
+        }
+        match (self.drain(vm).await, started) {
+            (Err(StepError::Disk(error)), _) if !error.is_final => Err(error.into()),
+            // The guest wrote here, and this cache can no longer publish that. So the failover policy decides.
+            (Err(_), Some(generation)) if vm.memory.is_none() => {
+                let (vm, cause) = (vm.spec.name.clone(), Cause::CacheReplaced);
+                self.commit(FailoverChange::Evacuate {
+                    vm,
+                    generation,
+                    cause,
+                })
+                .await
+            }
+            // The drain succeeded, or the disks are not this node's to publish.
+            _ => Err(why),
+        }
+    }
+
+    async fn has_instance(&self, name: &Name) -> bool {
+        let instances = self.hypervisor.list().await;
+        instances.map_or(true, |all| all.iter().any(|it| it.name == *name))
+    }
+
+    async fn try_to(
+        &self,
+        vm: &Vm,
+        actual: Option<&VmInstance>,
+        step: &Step,
+    ) -> Result<(), StepError> {
+        // The step may have been planned from stale state, as on a node that has just reconnected.
+        if !self.is_current(vm).await? {
+            return Ok(());
+        }
+        let generation = vm.placement.map_or(Generation(0), |it| it.generation);
+        if matches!(step, Step::Settle | Step::Release | Step::Delete) {
+            self.fence(vm, generation).await?;
+        }
+        let told = async |found| self.report(&vm.spec.name, generation, found).await;
+        match step {
+            Step::Start => self.start(&*self.with_images(vm).await?, generation).await,
+            Step::Suspend => match actual {
+                Some(machine) => self.suspend(vm, machine, generation).await,
+                None => Ok(()),
+            },
+            Step::PowerDown | Step::PressAgain => {
+                if let Some(machine) = actual {
+                    self.hypervisor.power_down(machine).await?;
+                }
+                if *step == Step::PressAgain {
+                    return Ok(());
+                }
+                told(Found::Stopping).await
+            }
+            Step::Resume => match actual {
+                Some(machine) => self.unpause(vm, machine).await,
+                None => Ok(()),
+            },
+            Step::Receive => self.receive(vm).await,
+            Step::TellReady => self.tell_ready(vm).await,
+            Step::Send => match actual {
+                Some(machine) => self.send(vm, machine).await,
+                None => Ok(()),
+            },
+            Step::End => match actual {
+                Some(machine) => self.kill(vm, machine).await,
+                None => Ok(()),
+            },
+            Step::TakeAsOff => {
+                self.settle(vm, generation).await?;
+                told(Found::PoweredOff).await?;
+                // Kill it last: only the powered-off instance distinguishes a shutdown from a crash, which causes a restart.
+                match actual {
+                    Some(machine) => Ok(self.hypervisor.end(machine).await?),
+                    None => Ok(()),
+                }
+            }
+            Step::Settle => {
+                self.settle(vm, generation).await?;
+                told(Found::Stopped).await
+            }
+            Step::Release => {
+                for disk in &vm.spec.disks {
+                    self.disks.release(&disk.name).await?;
+                }
+                told(self.release_memory(vm, generation).await?).await
+            }
+            Step::Delete => self.delete(vm, generation).await,
+            // The start may have been interrupted before it recorded the disks' clients.
+            Step::Tell(Found::Running) => {
+                self.record_clients(vm, generation).await?;
+                told(Found::Running).await
+            }
+            Step::Tell(found) => told(found.clone()).await,
+        }
+    }
+
+    async fn is_current(&self, vm: &Vm) -> Result<bool, StepError> {
+        Ok(self.cluster.current().await?.look(|state| {
+            let here = state.nodes.get(&self.cluster.me);
+            let now = state.vms.get(&vm.spec.name);
+            let now = now.filter(|_| here.is_some_and(|it| !it.is_lost));
+            now.is_some_and(|now| {
+                (now.wanted, now.placement, now.moving) == (vm.wanted, vm.placement, vm.moving)
+                    && (&now.memory, &now.created) == (&vm.memory, &vm.created)
+                    && now.guest.hardware == vm.guest.hardware
+                    && now.guest.is_purged == vm.guest.is_purged
+            })
+        }))
+    }
+
+    /// Checks that this node meets the VM's requirements. If it does not, another node may.
+    async fn able(&self, vm: &Vm) -> Result<(), StepError> {
+        if let Some(runner) = &vm.guest.settings.runner {
+            let keys = self.cluster.known().look(|state| state.nix_keys.clone());
+            self.nix.fetch(runner, &keys).await.map_err(|error| {
+                HypervisorError(format!(
+                    "cannot fetch the runner from the binary cache: {error}"
+                ))
+            })?;
+        }
+        let lacks = self.hypervisor.lacks(&vm.spec).await?;
+        lacks.map_or(Ok(()), |what| Err(StepError::Lacks(what)))
+    }
+
+    async fn start(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
+        // Check the requirements before taking the disks from their current node.
+        let started = Instant::now();
+        self.able(vm).await?;
+        self.devices(vm, generation, None).await?;
+        self.fence(vm, generation).await?;
+        let opened = self.open_disks(vm, generation).await?;
+        let goes_on = match &vm.memory {
+            Some(memory) => self.recall(vm, memory, generation, &opened).await?,
+            None => false,
+        };
+        if let Some(lost_ms) = vm.lost_ms {
+            self.tell_loss(vm, generation, lost_ms).await;
+        }
+        if !goes_on {
+            self.boot(vm, generation).await?;
+        }
+        let kind = match vm.lost_ms {
+            Some(_) => "failover",
+            None if goes_on => "resume",
+            None if vm.last_node.is_some() => "wake",
+            None => "first",
+        };
+        orchestrator_runtime::metrics::METRICS
+            .starts
+            .get_or_create(&[("kind", kind)])
+            .observe(started.elapsed().as_secs_f64());
+        let name = &vm.spec.name;
+        self.report(name, generation, Found::Running).await?;
+        let instance = VmInstance {
+            name: name.clone(),
+            generation,
+            status: Status::Runs,
+        };
+        if !matches!(
+            self.hypervisor.paging(&instance),
+            Ok(Paging::Mapped(_)) | Err(_)
+        ) {
+            self.forget_memory(vm, generation).await;
+        }
+        Ok(())
+    }
+
+    /// Records an event per disk with the time span of the writes left on the lost node.
+    async fn tell_loss(&self, vm: &Vm, generation: Generation, lost_ms: u64) {
+        for disk in &vm.spec.disks {
+            let name = &disk.name;
+            let Ok(Some(published_ms)) = self.disks.published_ms(name).await else {
+                continue;
+            };
+            let ago_ms = lost_ms.saturating_sub(published_ms);
+            let what = format!(
+                "disk `{name}` continues from its last publish, {}.{} s before the failover. Any later writes are only on the old node: see `blixard salvage list`",
+                ago_ms / 1000,
+                ago_ms % 1000 / 100
+            );
+            self.note(vm, generation, what).await;
+        }
+    }
+
+    /// Records an event for the VM. Best effort: a failure is only logged.
+    async fn note(&self, vm: &Vm, generation: Generation, what: String) {
+        let note = Command::Note {
+            vm: vm.spec.name.clone(),
+            generation,
+            what: what.clone(),
+        };
+        if let Err(error) = self.cluster.ask(None, note).await {
+            tracing::warn!(machine = %vm.spec.name, %what, %error, "cannot record the event in the cluster");
+        }
+    }
+
+    /// Checks the lease before a VM starts. The guard would pause the VM too, but only after it had run briefly.
+    fn still_ours(&self) -> Result<(), StepError> {
+        match self.cluster.cut_off_for() < plan::LEASE {
+            true => Ok(()),
+            false => {
+                let why =
+                    "this node lost contact with the cluster, and another node may own the VM";
+                Err(StepError::Vmm(HypervisorError(why.to_owned())))
+            }
+        }
+    }
+
+    async fn settle(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
+        if vm.memory.is_some() {
+            // The VM was suspended, so its disks are already in the store.
+            self.forget_memory(vm, generation).await;
+            return Ok(());
+        }
+        match self.drain(vm).await {
+            // The VM never ran here, or another node took its disks. A retry would not help.
+            Err(StepError::Disk(error)) if error.is_final => {
+                tracing::info!(machine = %vm.spec.name, %error, "skipping the drain: this node has nothing to publish");
+                Ok(())
+            }
+            drained => {
+                drained?;
+                self.forget_memory(vm, generation).await;
+                Ok(())
+            }
+        }
+    }
+
+    async fn report(
+        &self,
+        vm: &Name,
+        generation: Generation,
+        found: Found,
+    ) -> Result<(), StepError> {
+        let vm = vm.clone();
+        let report = Command::Report {
+            vm,
+            generation,
+            found,
+        };
+        match self.cluster.ask(None, report).await {
+            // The VM has been moved or deleted, which the next iteration will see.
+            Ok(_) | Err(AskError::Refused(Refused::Stale(_) | Refused::NoVm(_))) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Like [`Self::report`], this treats a change that another has overtaken as done.
+    async fn commit(&self, change: impl Into<Change>) -> Result<(), StepError> {
+        match self.cluster.submit(None, change).await {
+            Ok(_) | Err(AskError::Refused(_)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn remember(
+        &self,
+        name: &Name,
+        memory: &mut Memory,
+        step: Step,
+        outcome: Result<(), StepError>,
+    ) {
+        let now = Instant::now();
+        memory.failed_at = None;
+        match (&step, &outcome) {
+            (Step::PowerDown | Step::PressAgain, Ok(())) => {
+                memory.stopping_since.get_or_insert(now);
+                memory.pressed_at = Some(now);
+            }
+            (Step::Tell(Found::Running), Ok(())) => memory.stopping_since = None,
+            (Step::Start | Step::End | Step::TakeAsOff, Ok(())) => {
+                (memory.stopping_since, memory.pressed_at) = (None, None);
+            }
+            _ => {}
+        }
+        let Err(error) = outcome else {
+            (memory.refusals, memory.failing_since) = (0, None);
+            return;
+        };
+        memory.failed_at = Some(now);
+        tracing::warn!(machine = %name, ?step, %error, "step failed; retrying");
+        let why = error.to_string();
+        memory.refusals += u32::from(error.is_unfit());
+        let is_unfit = match step {
+            Step::Start => error.is_unfit(),
+            Step::Delete | Step::Release => error.is_unfit() && memory.refusals > REFUSALS_MAX,
+            _ => false,
+        };
+        let found = match is_unfit {
+            true => Found::Unfit { why },
+            false => Found::Failed { why },
+        };
+        self.tell_failure(name, found).await;
+        if is_unfit {
+            memory.failing_since = None;
+        } else if now - *memory.failing_since.get_or_insert(now) >= RETRY_NODES_INTERVAL {
+            memory.failing_since = None;
+            self.retry_other_nodes(name).await;
+        }
+    }
+
+    /// Reports a failure, unless the same failure is already recorded.
+    async fn tell_failure(&self, name: &Name, found: Found) {
+        let generation = self.cluster.known().look(|state| {
+            let vm = state.vms.get(name)?;
+            let is_news = match &found {
+                // A VM that is starting may still carry the same message from the previous node.
+                Found::Failed { why } => {
+                    vm.why.as_ref() != Some(why) || vm.phase == Phase::Starting
+                }
+                _ => true,
+            };
+            // The VM may have left this node in the meantime.
+            let here = vm.placement.filter(|it| it.node == self.cluster.me);
+            Some(here.filter(|_| is_news)?.generation)
+        });
+        if let Some(generation) = generation
+            && let Err(error) = self.report(name, generation, found).await
+        {
+            tracing::warn!(machine = %name, %error, "cannot report the VM's failure to the cluster");
+        }
+    }
+}
+
+fn next(
+    vm: &Vm,
+    me: NodeId,
+    actual: Option<&VmInstance>,
+    memory: &Memory,
+    cut_off_for: Duration,
+) -> Option<Step> {
+    let comes = vm.moving.filter(|it| it.to.node == me);
+    let goes = vm.moving.map(|it| Leg::Away {
+        is_ready: it.is_ready,
+    });
+    let placement = comes.map(|it| it.to).or(vm.placement);
+    let now = Instant::now();
+    let since = |at: Option<Instant>| at.map(|at| now.saturating_duration_since(at));
+    // A guest whose disks outlive it gets a clean shutdown.
+    let shuts_down =
+        vm.wanted == Wanted::Deleted && actual.is_some() && vm.kept_disks().next().is_some();
+    plan::next(&Here {
+        wanted: if shuts_down {
+            Wanted::Stopped
+        } else {
+            vm.wanted
+        },
+        phase: vm.phase,
+        generation: placement.map_or(Generation(0), |it| it.generation),
+        moving: comes
+            .map(|it| Leg::Here {
+                is_ready: it.is_ready,
+            })
+            .or(goes),
+        actual: actual.map(|it| (it.generation, it.status)),
+        is_kept: vm.memory.is_some(),
+        stop_wait: vm.stop_wait(),
+        stopping_for: since(memory.stopping_since),
+        pressed_for: since(memory.pressed_at),
+        unheard_for: since(memory.unheard_since),
+        failed_for: since(memory.failed_at),
+        cut_off_for,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_step_goes_on_while_something_waits_for_it() {
+        let (talk, listens) = tokio::sync::oneshot::channel();
+        let mut steps = Steps::default();
+        let step = async move {
+            tokio::task::yield_now().await;
+            talk.send(()).expect("somebody listens");
+            ("web".parse().expect("a name"), Step::End, Ok(()))
+        };
+        steps.running.push(Box::pin(step));
+        let heard = tokio::time::timeout(Duration::from_secs(60), steps.beside(listens));
+        assert!(heard.await.is_ok(), "both wait for each other");
+    }
+}

@@ -1,0 +1,83 @@
+//! Prepares a VM that was created from an image: resolves its disk sources, and fetches the image's kernel and initrd.
+
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use blixard_api::image::{Image, Part};
+
+use super::{Agent, StepError};
+use crate::storage::{DiskError, Storage, images};
+use orchestrator_state::Vm;
+use orchestrator_vmm::Hypervisor;
+
+impl<H: Hypervisor, D: Storage> Agent<H, D> {
+    /// A copy of the VM whose spec names only exports and local files.
+    pub(super) async fn with_images(&self, vm: &Vm) -> Result<Box<Vm>, StepError> {
+        let mut resolved = Box::new(vm.clone());
+        resolved.spec.disks = vm.resolved_disks().collect();
+        let image = self.cluster.known().look(|state| {
+            state
+                .image(vm.images.get(&vm.spec.disks.first()?.name)?)
+                .cloned()
+        });
+        if let Some(image) = image.filter(|_| vm.spec.kernel.is_none()) {
+            resolved.guest.settings.firmware = vm.guest.settings.firmware.or(image.firmware);
+            resolved.spec.kernel = self.fetch(&image, Part::Kernel).await?;
+            resolved.spec.initrd = self.fetch(&image, Part::Initrd).await?;
+            resolved.spec.command_line = format!("{} {}", image.command_line, vm.spec.command_line);
+        }
+        Ok(resolved)
+    }
+
+    /// The image whose disk is this export.
+    pub(super) fn image_of(&self, export: Option<&str>) -> Option<Image> {
+        let has_disk = |it: &&Image| Some(Part::Disk.volume(&it.id).as_str()) == export;
+        self.cluster
+            .known()
+            .look(|state| state.images().find(has_disk).cloned())
+    }
+
+    async fn fetch(&self, image: &Image, part: Part) -> Result<Option<PathBuf>, DiskError> {
+        let Some(content) = image.parts.get(&part) else {
+            return Ok(None);
+        };
+        let path = self.images_dir.join(format!("{}.{part}", image.id));
+        if path.exists() {
+            return Ok(Some(path));
+        }
+        // VMs that start together wait for one download.
+        let _permit = self.fetching.acquire().await;
+        if !path.exists() {
+            let mut data = Vec::new();
+            images::read(&self.disks, &image.id, part, content, &mut data).await?;
+            data.truncate(usize::try_from(content.size_bytes).unwrap_or(usize::MAX));
+            let (target, sha256) = (path.clone(), content.sha256.clone());
+            let saved = tokio::task::spawn_blocking(move || save(&target, &data, &sha256)).await;
+            saved
+                .unwrap_or_else(|error| Err(error.into()))
+                .map_err(|error| DiskError {
+                    disk: part.volume(&image.id),
+                    why: format!(
+                        "cannot save the {part} of image `{image}` as {}: {error}",
+                        path.display()
+                    ),
+                    // Another node may have room for the file.
+                    is_final: true,
+                })?;
+        }
+        Ok(Some(path))
+    }
+}
+
+fn save(path: &Path, data: &[u8], sha256: &str) -> io::Result<()> {
+    if images::hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, data)) != sha256 {
+        return Err(io::Error::other(
+            "its checksum is wrong; import the image again",
+        ));
+    }
+    let partial = path.with_extension("partial");
+    let mut file = std::fs::File::create(&partial)?;
+    file.write_all(data)?;
+    file.sync_all()?;
+    std::fs::rename(partial, path)
+}

@@ -1,0 +1,317 @@
+//! Builds a version: boots a template, installs the code, waits for the runtime, and stores the snapshot.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::time::Duration;
+
+use blixard_api::function::{
+    FunctionSpec, LAYERS_DIRECTORY, Runtime, SnapshotInfo, SnapshotMode, Start, Version, volume,
+};
+use blixard_api::guest::printable;
+use blixard_api::image::{Image, Part, SNAPSHOT};
+use blixard_api::model::{DiskSpec, Generation, Name};
+use blixard_guest::protocol::{AGENT, Process, Request, STOP_FUNCTION};
+use tokio::time::{Instant, timeout};
+
+use super::{MicroVms, PARTS, collect, connect, environment, mode, size};
+use crate::functions::execute::INIT_WAIT_MAX;
+use crate::functions::{Driver as _, Fault, Output, Setup};
+use crate::guest::Link;
+use crate::storage::Storage as _;
+use crate::storage::images::Upload;
+use crate::storage::images::qemu_img::{self, Location};
+
+const BOOT_WAIT_MAX: Duration = Duration::from_secs(120);
+const INSTALL_WAIT_MAX: Duration = Duration::from_secs(900);
+/// A tar entry of 1 KiB may need an inode and the 16 KiB of disk that come with it. Unused space costs nothing.
+const DISK_BYTES_PER_CODE_BYTE: u64 = 16;
+/// Merges the layers in `$1` into /opt. One of them may have the `bootstrap`.
+const UNPACK_LAYERS: &str = r#"[ -d "$1" ] || exit 0
+mkdir -p /opt
+for layer in "$1"/*; do cp -af "$layer/." /opt; done
+rm -rf "$1"
+[ -e /var/task/bootstrap ] || [ ! -e /opt/bootstrap ] || ln -s /opt/bootstrap /var/task"#;
+/// Removes what a runtime has left, and makes its process the guest's own.
+const RESET: &str =
+    "umount /tmp; mount -t tmpfs tmpfs /tmp; rm -rf /dev/shm/*; cat >/run/blixard/process.json";
+/// All instances share the disk, so only /tmp stays writable, as in AWS Lambda.
+const SEAL: &str = "mount -t tmpfs tmpfs /tmp; mount -o remount,ro /; sync";
+
+type Result<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+
+/// The inputs of a version.
+pub struct Recipe {
+    pub spec: Box<FunctionSpec>,
+    pub version: Version,
+    pub image: Image,
+    pub secrets: BTreeMap<String, String>,
+    pub code: Option<Upload>,
+    /// For a rebuild: the earlier build, whose disk has the code.
+    pub source: Option<Name>,
+    /// The guest's /etc/resolv.conf, if the function has a network.
+    pub resolver: Option<String>,
+}
+
+pub struct Built {
+    pub snapshot: SnapshotInfo,
+    /// The output of the function's initialization.
+    pub output: Output,
+    pub took: Duration,
+}
+
+impl MicroVms {
+    /// Ends with a start from the stored snapshot, which proves it and leaves it mapped on this node.
+    pub async fn build(&self, recipe: &Recipe, report: impl Fn(&str)) -> Result<Built> {
+        let Recipe { version, image, .. } = recipe;
+        report("booting");
+        let (_permit, scratch, disk) = (
+            self.builds.acquire().await,
+            self.snapshots.scratch()?,
+            volume(&version.id, "disk"),
+        );
+        let directory = scratch.path();
+        self.prepare(recipe, directory).await?;
+        let command_line = format!(
+            "{} console=ttyS0 no_timer_check panic=-1 blixard_function=1",
+            image.command_line
+        );
+        let (mut template, port) = timeout(
+            BOOT_WAIT_MAX,
+            Box::pin(
+                self.cloner
+                    .boot(directory, size(version), &disk, &command_line),
+            ),
+        )
+        .await??;
+        let network = orchestrator_network::egress::Instance {
+            function: recipe.spec.name.clone(),
+            network: recipe.spec.network.clone(),
+            policy: recipe.spec.egress.as_deref().cloned(),
+            is_build: true,
+        };
+        let _membership = self.join(&network, template.user()).await?;
+        let Ok((link, _connection)) = connect(port, BOOT_WAIT_MAX).await else {
+            let console = timeout(BOOT_WAIT_MAX, template.console())
+                .await?
+                .unwrap_or_default();
+            return Err(format!("image `{image}` did not start its guest agent within {BOOT_WAIT_MAX:?}; check the image, or give the function more memory. {}", printable(console.trim().lines().next_back().unwrap_or_default())).into());
+        };
+        report("initializing");
+
+        timeout(INSTALL_WAIT_MAX, Box::pin(install(&link, recipe))).await??;
+        let built = initialize(&link, recipe).await?;
+        timeout(BOOT_WAIT_MAX, template.save(directory)).await??;
+
+        report("storing the snapshot");
+        for part in PARTS {
+            let (name, file) = (volume(&version.id, part), directory.join(part));
+            if name != disk {
+                self.create_volume(&name, file.metadata()?.len(), None)
+                    .await?;
+                qemu_img::copy(
+                    Location::File(&file),
+                    Location::Export(&self.disks.socket, name.as_str()),
+                )
+                .await?;
+            }
+            self.disks.take_snapshot(&name, SNAPSHOT).await?;
+        }
+        report("testing the snapshot");
+        self.start(
+            version,
+            Setup {
+                network: Some(network),
+                ..Setup::default()
+            },
+        )
+        .await?;
+        for part in PARTS {
+            self.disks.release(&volume(&version.id, part)).await?;
+        }
+        Ok(built)
+    }
+
+    /// Downloads the image's kernel and initrd, and forks its disk.
+    async fn prepare(&self, recipe: &Recipe, directory: &Path) -> Result {
+        let image = &recipe.image;
+        let bytes = |part| {
+            image
+                .parts
+                .get(&part)
+                .map(|it| it.size_bytes)
+                .ok_or_else(|| {
+                    format!("image `{image}` has no {part}; use an image from an OCI source")
+                })
+        };
+        for part in [Part::Kernel, Part::Initrd] {
+            let (path, len) = (directory.join(part.to_string()), bytes(part)?);
+            qemu_img::copy(
+                Location::Export(&self.disks.socket, part.snapshot(&image.id).as_str()),
+                Location::File(&path),
+            )
+            .await?;
+            File::options().write(true).open(path)?.set_len(len)?;
+        }
+        let initrd = directory.join(Part::Initrd.to_string());
+        tokio::task::spawn_blocking(move || add_agent(&initrd)).await??;
+        let code_bytes = recipe.code.as_ref().map_or(0, |it| it.content.size_bytes);
+        let (len, from) = match &recipe.source {
+            // A fork is never smaller than its source.
+            Some(id) => (1, format!("{}@{SNAPSHOT}", volume(id, "disk"))),
+            None => (
+                bytes(Part::Disk)? + DISK_BYTES_PER_CODE_BYTE * code_bytes,
+                Part::Disk.snapshot(&image.id).to_string(),
+            ),
+        };
+        self.create_volume(&volume(&recipe.version.id, "disk"), len, Some(from))
+            .await
+    }
+
+    async fn create_volume(&self, name: &Name, bytes: u64, from: Option<String>) -> Result {
+        let spec = DiskSpec {
+            name: name.clone(),
+            size_gb: bytes.div_ceil(1 << 20) as f64 / 1024.0,
+            from,
+            limits: None,
+        };
+        self.disks.make(&spec).await?;
+        self.disks.open(name, Generation(1)).await?;
+        Ok(self.disks.fit(&spec).await?)
+    }
+}
+
+/// Replaces the image's agent by this node's, which may be newer. The kernel unpacks one cpio archive after another.
+fn add_agent(initrd: &Path) -> io::Result<()> {
+    const NAME: &str = "blixard/blixard-guest\0";
+    let Some(agent) = blixard_api::guest::executable() else {
+        return Ok(());
+    };
+    let (agent, mut file) = (
+        std::fs::read(agent)?,
+        File::options().append(true).open(initrd)?,
+    );
+    let fields = [
+        0,
+        0o100_755,
+        0,
+        0,
+        1,
+        0,
+        agent.len(),
+        0,
+        0,
+        0,
+        0,
+        NAME.len(),
+        0,
+    ];
+    let header = fields
+        .iter()
+        .fold("070701".to_owned(), |text, it| text + &format!("{it:08x}"))
+        + NAME;
+    for part in [&[], header.as_bytes(), &agent] {
+        file.write_all(part)?;
+        file.set_len(file.metadata()?.len().next_multiple_of(4))?;
+    }
+    Ok(())
+}
+
+async fn install(link: &Link, recipe: &Recipe) -> Result {
+    if let Some(code) = &recipe.code {
+        shell(link, &["mkdir -p /var/task"], "").await?;
+        let mut session = link
+            .open(Request::Upload {
+                path: "/var".to_owned(),
+                name: "task".to_owned(),
+            })
+            .await?;
+        // The agent stops reading after an error.
+        tokio::select! {
+            Err(error) = session.sender.send_all(&*code.file) => return Err(error.into()),
+            ended = session.receiver.next() => drop(ended?),
+        }
+        shell(
+            link,
+            &[
+                UNPACK_LAYERS,
+                "sh",
+                &format!("/var/task/{LAYERS_DIRECTORY}"),
+            ],
+            "",
+        )
+        .await?;
+    }
+    if let Some(resolver) = &recipe.resolver {
+        shell(link, &["cat >/etc/resolv.conf"], resolver).await?;
+    }
+    shell(link, &[SEAL], "").await.map(drop)
+}
+
+/// Starts the runtime. If it must not be cloned, this stops it again: it has been tested, and its files are cached.
+async fn initialize(link: &Link, recipe: &Recipe) -> Result<Built> {
+    let (started, spec) = (Instant::now(), &recipe.spec);
+    let request = Request::StartFunction {
+        process: environment::process(recipe, mode::may_clone(spec)),
+        is_nix: spec.runtime == Some(Runtime::Nix),
+    };
+    let output = run(link, request, "", recipe.version.number).await?;
+    let took = started.elapsed();
+    let snapshot = mode::decide(spec, &shell(link, &[mode::PROBE], "").await?);
+    if snapshot.mode == SnapshotMode::BeforeInit {
+        run(link, as_root(&[AGENT, STOP_FUNCTION]), "", 0).await.map_err(|error| {
+            format!("cannot stop its runtime; install `blixard-guest` on this node, or import image `{}` again: {error}", recipe.image)
+        })?;
+        shell(
+            link,
+            &[RESET],
+            &serde_json::to_string(&environment::process(recipe, false))?,
+        )
+        .await?;
+    }
+    Ok(Built {
+        snapshot,
+        output,
+        took,
+    })
+}
+
+/// Returns the script's output.
+async fn shell(link: &Link, script: &[&str], input: &str) -> Result<String> {
+    let request = as_root(&[&["/run/blixard/busybox", "sh", "-ec"], script].concat());
+    Ok(String::from_utf8_lossy(&run(link, request, input, 0).await?.body).into_owned())
+}
+
+fn as_root(command: &[&str]) -> Request {
+    Request::Exec {
+        process: Process {
+            command: command.iter().map(|it| (*it).to_owned()).collect(),
+            env: [("PATH".to_owned(), "/run/blixard/bin".to_owned())].into(),
+            directory: Some("/".to_owned()),
+            user: Some("0".to_owned()),
+        },
+        terminal: None,
+    }
+}
+
+/// The error includes the guest's output.
+async fn run(link: &Link, request: Request, input: &str, version: u32) -> Result<Output> {
+    let (mut output, session) = (
+        Output::new(version, Start::Cold),
+        link.open_unconfirmed(request).await?,
+    );
+    if !input.is_empty() {
+        session.sender.send_all(input.as_bytes()).await?;
+    }
+    let outcome = timeout(INIT_WAIT_MAX, Box::pin(collect(session, &mut output))).await;
+    match output.conclude(outcome.unwrap_or(Err(Fault::InitTimedOut))) {
+        Some(error) => Err(
+            format!("it failed to initialize. {error}\n{}", output.log_text())
+                .trim()
+                .into(),
+        ),
+        None => Ok(output),
+    }
+}

@@ -1,0 +1,262 @@
+//! The storage driver interface: creates, opens and releases VM disks.
+
+mod glidefs;
+mod health;
+pub mod images;
+mod managed;
+pub mod nix;
+mod salvage;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use blixard_api::client::ClientError;
+use blixard_api::recovery::policy_of;
+use blixard_api::resources::Snapshot;
+pub use glidefs::GlideFs;
+pub(crate) use glidefs::RELOAD;
+pub use glidefs::{api, send};
+pub use managed::LEFT_MARKER;
+pub use managed::{ManagedError, ManagedGlideFs};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use blixard_api::model::{DiskSpec, Generation, Name};
+
+use orchestrator_vmm::memory::Writes;
+
+/// A failed disk operation.
+#[derive(Debug, thiserror::Error)]
+#[error("disk `{disk}`: {why}")]
+pub struct DiskError {
+    pub disk: Name,
+    pub why: String,
+    /// The failure persists on this node until an operator intervenes. Otherwise a retry may succeed.
+    pub is_final: bool,
+}
+
+/// A disk that exists in the store.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ExistingDisk {
+    /// The export that it was forked from.
+    pub parent: Option<String>,
+    pub size_gb: f64,
+}
+
+/// A storage driver. Every operation is safe to retry.
+pub trait Storage {
+    /// Takes ownership of a disk, fencing any owner with a lower generation. Returns the disk's current cut.
+    async fn open(&self, disk: &Name, generation: Generation) -> Result<Option<u64>, DiskError>;
+
+    /// The current cut of an open disk, or `None` if it has unpublished writes. Equal cuts have equal content.
+    async fn cut(&self, disk: &Name) -> Result<Option<u64>, DiskError>;
+
+    /// Creates the disk unless it exists.
+    async fn make(&self, disk: &DiskSpec) -> Result<(), DiskError>;
+
+    /// Grows an open disk to the size in its spec and sets the spec's rate limits, which apply on every node.
+    async fn fit(&self, disk: &DiskSpec) -> Result<(), DiskError>;
+
+    /// The Unix time in ms of an open disk's published cut, if known.
+    async fn published_ms(&self, disk: &Name) -> Result<Option<u64>, DiskError>;
+
+    /// Opens a disk that another node owns, for an incoming migration. Writes block until [`Storage::open`].
+    async fn prepare(&self, disk: &Name) -> Result<(), DiskError>;
+
+    /// Closes a disk that is only prepared. A disk in any other state is left as it is.
+    async fn cancel_prepare(&self, _disk: &Name) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// Publishes acknowledged writes and returns the number of bytes dirtied since.
+    async fn drain(&self, disk: &Name) -> Result<u64, DiskError>;
+
+    /// Drains the disk and releases it for other nodes. Its published data stays in the cache.
+    async fn release(&self, disk: &Name) -> Result<(), DiskError>;
+
+    /// Permanently deletes the disk, unless a higher generation owns it.
+    async fn delete(&self, disk: &Name, generation: Generation) -> Result<(), DiskError>;
+
+    /// Writes a stream to an open disk from offset 0 and returns the byte count.
+    async fn write(
+        &self,
+        disk: &Name,
+        from: impl AsyncRead + Unpin + Send,
+    ) -> Result<u64, DiskError>;
+
+    /// Copies the first `bytes` of the disk to `into`, stopping early if the receiver closes.
+    async fn read(
+        &self,
+        disk: &Name,
+        bytes: u64,
+        into: impl AsyncWrite + Unpin + Send,
+    ) -> Result<(), DiskError>;
+
+    /// Applies the writes to an open disk in order. The iterator may block.
+    async fn patch(&self, disk: &Name, _writes: Writes) -> Result<(), DiskError> {
+        Err(glidefs::broken(disk, &unsupported()))
+    }
+
+    /// Makes exactly these disks publish together, also while a VM uses them. Returns whether that was a change, which
+    /// closes the unused ones, or `None` if the driver cannot group disks.
+    async fn group(&self, _disks: &[Name]) -> Result<Option<bool>, DiskError> {
+        Ok(None)
+    }
+
+    /// Whether an open disk is certain never to have been written.
+    async fn is_new(&self, _disk: &Name) -> bool {
+        false
+    }
+
+    /// Lets the VM of `placement` connect to a disk that has a newer generation. A restart of the server undoes it.
+    async fn admit_guest(
+        &self,
+        _disk: &Name,
+        _generation: Generation,
+        _placement: Generation,
+    ) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// The NBD socket through which VMs reach their disks.
+    fn socket(&self) -> &Path;
+
+    /// QEMU's block device options, if the disk is not served on [`Self::socket`].
+    async fn blockdev(&self, _disk: &Name) -> Result<Option<serde_json::Value>, DiskError> {
+        Ok(None)
+    }
+
+    /// The Ceph configuration that mounts a shared volume.
+    async fn share_conf(&self, _volume: &Name) -> Result<Option<PathBuf>, DiskError> {
+        Ok(None)
+    }
+
+    /// The clients of a disk that [`Self::open`] does not fence.
+    async fn clients(&self, _disk: &Name) -> Result<BTreeSet<String>, DiskError> {
+        Ok(BTreeSet::new())
+    }
+
+    /// Rejects all further writes of these clients.
+    async fn evict(&self, _disk: &Name, _clients: &BTreeSet<String>) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// Returns once the snapshot is in the store.
+    async fn take_snapshot(&self, _disk: &Name, _name: &str) -> Result<(), ClientError> {
+        Err(unsupported())
+    }
+
+    /// Oldest first.
+    async fn list_snapshots(&self, _disk: &Name) -> Result<Vec<Snapshot>, ClientError> {
+        Err(unsupported())
+    }
+
+    async fn remove_snapshot(&self, _disk: &Name, _name: &str) -> Result<(), ClientError> {
+        Err(unsupported())
+    }
+
+    /// Rolls an open disk without clients back to a snapshot. Its current content is kept as another snapshot.
+    async fn restore_snapshot(&self, _disk: &Name, _name: &str) -> Result<(), ClientError> {
+        Err(unsupported())
+    }
+
+    /// Creates `disk` from its parent. Fails if the name is taken, unless a call with the same `request_id` took it.
+    async fn fork_disk(&self, _disk: &DiskSpec, _request_id: &str) -> Result<(), ClientError> {
+        Err(unsupported())
+    }
+
+    /// Deletes a disk from [`Storage::fork_disk`] that no VM has used.
+    async fn discard_fork(&self, _disk: &Name) -> Result<(), ClientError> {
+        Err(unsupported())
+    }
+
+    /// Looks a disk up without opening it. `None`: it does not exist.
+    async fn find(&self, _disk: &Name) -> Result<Option<ExistingDisk>, DiskError> {
+        Ok(Some(ExistingDisk::default()))
+    }
+
+    /// Moves writes that this node can no longer publish into a file in `directory`, so that the disk can be opened
+    /// here again. Returns the file, or `None` if there are no such writes.
+    async fn set_salvage_aside(
+        &self,
+        _disk: &Name,
+        _directory: &Path,
+    ) -> Result<Option<PathBuf>, DiskError> {
+        Ok(None)
+    }
+
+    /// Like [`Self::open`], but continues without the flushed writes in a journal that cannot be read.
+    async fn open_without_journal(
+        &self,
+        disk: &Name,
+        generation: Generation,
+    ) -> Result<Option<u64>, DiskError> {
+        self.open(disk, generation).await
+    }
+
+    /// Succeeds only if the store responds now.
+    async fn check_store(&self) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// Whether this node may have writes to the disk that the store lacks. This does not need the store.
+    async fn has_unpublished(&self, _disk: &Name) -> bool {
+        true
+    }
+
+    /// Publishes this node's writes to an export if it still can. Otherwise returns their size.
+    async fn stranded_bytes(&self, _export: &Name) -> Result<u64, DiskError> {
+        Ok(0)
+    }
+
+    /// Applies an export's stranded writes to another disk, and publishes that one.
+    async fn copy_stranded(&self, _export: &Name, _target: &Name) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// Discards an export's stranded writes.
+    async fn drop_stranded(&self, _export: &Name) -> Result<(), DiskError> {
+        Ok(())
+    }
+}
+
+/// Whether the disk exists and has snapshots that a backup policy took.
+pub async fn has_backups(disks: &impl Storage, disk: &Name) -> Result<bool, DiskError> {
+    if disks.find(disk).await?.is_none() {
+        return Ok(false);
+    }
+    match disks.list_snapshots(disk).await {
+        Ok(all) => Ok(all.iter().any(|it| policy_of(&it.name).is_some())),
+        Err(ClientError::Refused {
+            status: hyper::StatusCode::NOT_IMPLEMENTED,
+            ..
+        }) => Ok(false),
+        Err(error) => Err(DiskError {
+            disk: disk.clone(),
+            why: error.to_string(),
+            is_final: false,
+        }),
+    }
+}
+
+/// A name for the snapshot that keeps what a rollback replaces.
+pub fn automatic_snapshot() -> String {
+    format!("before-restore-{}", orchestrator_runtime::clock::now_ms())
+}
+
+/// Whether [`automatic_snapshot`] or GlideFS chose the name.
+pub fn is_automatic(snapshot: &str) -> bool {
+    let shape = snapshot.replace(|it: char| it.is_ascii_digit(), "0");
+    [
+        "before-restore-0000000000000",
+        "before-0000-00-00t00.00.00.000z",
+    ]
+    .contains(&&*shape)
+}
+
+fn unsupported() -> ClientError {
+    ClientError::Refused {
+        status: hyper::StatusCode::NOT_IMPLEMENTED,
+        message: "this storage driver does not support snapshots or forks".to_owned(),
+    }
+}

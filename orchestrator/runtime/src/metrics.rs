@@ -1,0 +1,75 @@
+//! Counters of what this process does. `service/metrics.rs` adds gauges from the cluster state at each scrape.
+
+use std::sync::LazyLock;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::Registry;
+
+type Label<T> = [(&'static str, T); 1];
+
+#[derive(Debug)]
+pub struct Metrics {
+    pub starts: Family<Label<&'static str>, Histogram>,
+    pub migration_downtime: Histogram,
+    pub migration_failures: Counter,
+    pub ingress: Family<Label<u16>, Histogram>,
+    pub api_requests: Family<Label<u16>, Counter>,
+    pub state_backup_failing: Gauge,
+}
+
+pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
+    starts: Family::new_with_constructor(seconds),
+    migration_downtime: seconds(),
+    migration_failures: Counter::default(),
+    ingress: Family::new_with_constructor(seconds),
+    api_requests: Family::default(),
+    state_backup_failing: Gauge::default(),
+});
+
+fn seconds() -> Histogram {
+    Histogram::new(exponential_buckets(0.002, 2.0, 16))
+}
+
+impl Metrics {
+    pub fn registry(&self) -> Registry {
+        // `rate()` misses the first observation of a series that did not exist before.
+        for kind in ["first", "wake", "resume", "failover"] {
+            drop(self.starts.get_or_create(&[("kind", kind)]));
+        }
+        let mut all = Registry::with_prefix("blixard");
+        all.register(
+            "vm_start_seconds",
+            "Time until the hypervisor runs a VM, by kind: first, wake, resume or failover",
+            self.starts.clone(),
+        );
+        all.register(
+            "migration_downtime_seconds",
+            "Pause of each migration from this node",
+            self.migration_downtime.clone(),
+        );
+        all.register(
+            "migration_failures",
+            "Migrations from this node that failed or were cancelled",
+            self.migration_failures.clone(),
+        );
+        all.register(
+            "ingress_request_seconds",
+            "Time to the response headers, by status code",
+            self.ingress.clone(),
+        );
+        all.register(
+            "api_requests",
+            "API requests, by status code",
+            self.api_requests.clone(),
+        );
+        all.register(
+            "state_backup_failing",
+            "1 if this leader cannot back up the cluster state",
+            self.state_backup_failing.clone(),
+        );
+        all
+    }
+}

@@ -1,0 +1,93 @@
+//! Runs other programs to completion.
+
+use std::io::{self, Seek as _, Write as _};
+use std::time::Duration;
+
+use rustix::fs::{MemfdFlags, memfd_create};
+use tokio::process::Command;
+
+const ERROR_LINES_MAX: usize = 6;
+
+/// Returns the program's output. Errors name the program and end with the last lines of its standard error.
+pub async fn run(command: &mut Command, input: &str, wait_max: Duration) -> io::Result<String> {
+    let mut stdin = std::fs::File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
+    stdin.write_all(input.as_bytes())?;
+    stdin.rewind()?;
+    let name = command.as_std().get_program().display().to_string();
+    let output = match tokio::time::timeout(
+        wait_max,
+        Box::pin(command.stdin(stdin).kill_on_drop(true).output()),
+    )
+    .await
+    {
+        Ok(output) => output.map_err(|error| {
+            io::Error::other(format!(
+                "cannot run `{name}`: {error}; install it on the node"
+            ))
+        })?,
+        Err(_) => {
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("`{name}` did not finish within {} s", wait_max.as_secs()),
+            ));
+        }
+    };
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    Err(io::Error::other(Exit {
+        code: output.status.code(),
+        message: format!("`{name}` failed: {}", last_lines(&output.stderr)),
+    }))
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct Exit {
+    code: Option<i32>,
+    message: String,
+}
+
+/// Turns a failure of [`run`] with one of these exit codes into `None`.
+pub fn tolerate<T>(codes: &[i32], outcome: io::Result<T>) -> io::Result<Option<T>> {
+    match outcome {
+        Err(error)
+            if error
+                .get_ref()
+                .and_then(|it| it.downcast_ref::<Exit>()?.code)
+                .is_some_and(|it| codes.contains(&it)) =>
+        {
+            Ok(None)
+        }
+        outcome => outcome.map(Some),
+    }
+}
+
+/// The end of a program's output, as one line without control characters.
+pub fn last_lines(output: &[u8]) -> String {
+    let text = String::from_utf8_lossy(output);
+    let lines: Vec<String> = text
+        .lines()
+        .map(|it| {
+            it.trim()
+                .chars()
+                .filter(|it| !it.is_control())
+                .take(400)
+                .collect()
+        })
+        .filter(|it: &String| !it.is_empty())
+        .collect();
+    lines[lines.len().saturating_sub(ERROR_LINES_MAX)..].join(" ")
+}
+
+/// Replaces a file atomically with one that only its owner can read.
+pub fn write_private(path: &std::path::Path, content: &str) -> io::Result<()> {
+    if std::fs::read_to_string(path).is_ok_and(|it| it == content) {
+        return Ok(());
+    }
+    let mut file =
+        tempfile::NamedTempFile::new_in(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
+    file.write_all(content.as_bytes())?;
+    file.as_file().sync_all()?;
+    Ok(file.persist(path).map(drop)?)
+}

@@ -1,0 +1,100 @@
+//! Image versions. Import and export upgrade the connection and stream over it.
+
+use axum::extract::{Path, Request, State};
+use axum::response::Response;
+use axum::{Extension, Json};
+use blixard_api::access::AccessRole::{Admin, Operator, Viewer};
+use blixard_api::image::{CHUNK_BYTES_MAX, Image, ImageRef, Part};
+use blixard_api::kinds;
+use blixard_api::resources::Done;
+
+use crate::gateway::Key;
+use crate::openapi::of;
+use crate::operation::Scope::{Cluster, Namespace, Object};
+use crate::operation::{Operation, Output, Scope, op};
+use crate::upload;
+use crate::{Reply, upgrade};
+use orchestrator_service::{ApiError, Caller, Node, Page};
+use orchestrator_state::Kind;
+
+const IMAGE: Scope = Object(Kind::Image);
+
+#[rustfmt::skip]
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        op("GET /v1/images/{name}", Viewer, IMAGE, "Show an image", show).returns(of::<Image>),
+        op("DELETE /v1/images/{name}", Operator, IMAGE, "Delete an image version", delete).returns(of::<Image>),
+        op("GET /v1/images/{name}/{part}", Operator, IMAGE, "Download an image", export).sends(Output::Upgrade),
+        op("GET /v1/image-build", Operator, Namespace, "Build an image and a sandbox template", build).sends(Output::Upgrade),
+        op("GET /v1/image-import", Operator, Namespace, "Upload an image", import).sends(Output::Upgrade).unaudited(),
+        op("POST /v1/nix-closures", Admin, Cluster, "Publish a Nix store path", publish_closure).takes(of::<String>),
+    ]
+}
+
+async fn show(
+    node: State<Node>,
+    caller: Extension<Caller>,
+    Extension(Key(key)): Extension<Key>,
+    image: Path<ImageRef>,
+) -> Result<Page, ApiError> {
+    let image = node
+        .get_image(&ImageRef {
+            name: key.clone(),
+            ..image.0
+        })
+        .await?;
+    node.show::<kinds::Image>(&caller, &key, image)
+}
+
+async fn delete(
+    node: State<Node>,
+    caller: Extension<Caller>,
+    Extension(Key(key)): Extension<Key>,
+    image: Path<ImageRef>,
+) -> Result<Page, ApiError> {
+    let home = node.read(|state| state.home(Kind::Image, &key)).await?;
+    if caller.namespace.as_ref().is_some_and(|it| *it != home) {
+        return Err(ApiError::conflict(format!(
+            "image `{}` is shared by namespace `{home}`; delete it there",
+            key.local()
+        )));
+    }
+    let image = node
+        .delete_image(&ImageRef {
+            name: key.clone(),
+            ..image.0
+        })
+        .await?;
+    node.show::<kinds::Image>(&caller, &key, image)
+}
+
+async fn export(
+    node: State<Node>,
+    Extension(Key(key)): Extension<Key>,
+    Path((image, part)): Path<(ImageRef, Part)>,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let (id, content) = node
+        .find_image_part(&ImageRef { name: key, ..image }, part)
+        .await?;
+    let (ours, theirs) = tokio::io::duplex(CHUNK_BYTES_MAX);
+    tokio::spawn(async move { node.export_image(&id, part, &content, ours).await });
+    Ok(upgrade(&mut request, theirs))
+}
+
+async fn publish_closure(node: State<Node>, body: Json<String>) -> Reply<Done> {
+    node.publish_closure(&body).await.map(Json)
+}
+
+/// The upload authorizes and audits the name in its stream.
+async fn build(node: State<Node>, request: Request) -> Response {
+    upload::start(node.0, request, |node, caller, header, input, progress| {
+        Box::pin(node.build_upload(caller, header, input, progress))
+    })
+}
+
+async fn import(node: State<Node>, request: Request) -> Response {
+    upload::start(node.0, request, |node, caller, header, input, progress| {
+        Box::pin(node.import_image(caller, header, input, progress))
+    })
+}

@@ -1,0 +1,226 @@
+//! The HTTP reverse proxy on one port. It reads its routes from the local replica, so it works without a quorum.
+//!
+//! Clients may speak HTTP/1.1 or HTTP/2. Guests get HTTP/1.1, or HTTP/2 without TLS for gRPC. Bodies stream in both directions.
+
+mod headers;
+mod private;
+mod sandboxes;
+mod tls;
+mod upstream;
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::{IntoResponse as _, Response};
+use blixard_api::client::Stream;
+use hyper::body::Incoming;
+use hyper::header::RETRY_AFTER;
+use hyper::server::conn::{http1, http2};
+use hyper::upgrade::OnUpgrade;
+use hyper::{Request, StatusCode, Version};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use orchestrator_service::{ApiError, Node};
+pub use private::serve_networks;
+pub use sandboxes::serve_sandboxes;
+use upstream::Upstreams;
+
+/// For the TLS handshake, and for each request's headers. This also closes idle connections.
+const CLIENT_WAIT_MAX: Duration = Duration::from_secs(60);
+const HEADER_BYTES_MAX: u16 = u16::MAX;
+
+pub(super) struct Ingress {
+    node: Node,
+    port: NonZeroU16,
+    tls: Option<TlsAcceptor>,
+    upstreams: Upstreams,
+    /// If set, this listener serves the network's functions by name, instead of the port's routes.
+    network: Option<blixard_api::model::Name>,
+    /// It serves sandboxes instead.
+    sandboxes: Option<super::e2b::E2b>,
+}
+
+/// One client's connection.
+struct Connection {
+    ingress: Arc<Ingress>,
+    address: IpAddr,
+    /// Both ends of a protocol switch, such as to WebSocket.
+    upgrades: mpsc::Sender<(OnUpgrade, OnUpgrade)>,
+}
+
+impl Ingress {
+    pub(super) fn new(node: Node, port: NonZeroU16, has_tls: bool) -> Arc<Self> {
+        let tls = has_tls.then(|| tls::acceptor(node.cluster.clone(), port));
+        Arc::new(Self {
+            node,
+            port,
+            tls,
+            upstreams: Upstreams::new(),
+            network: None,
+            sandboxes: None,
+        })
+    }
+
+    /// Returns when the connection has ended. Errors only concern that client.
+    pub(super) async fn serve(self: &Arc<Self>, client: TcpStream, from: IpAddr) -> Option<()> {
+        let (is_http2, stream): (bool, Stream) = match &self.tls {
+            Some(tls) => {
+                let stream = timeout(CLIENT_WAIT_MAX, tls.accept(client))
+                    .await
+                    .ok()?
+                    .ok()?;
+                (
+                    stream.get_ref().1.alpn_protocol() == Some(b"h2"),
+                    Box::new(stream),
+                )
+            }
+            None => {
+                // The preface of HTTP/2 with prior knowledge.
+                let mut start = [0; 3];
+                timeout(CLIENT_WAIT_MAX, client.peek(&mut start))
+                    .await
+                    .ok()?
+                    .ok()?;
+                (start == *b"PRI", Box::new(client))
+            }
+        };
+        let (upgrades, mut upgrade) = mpsc::channel(1);
+        let connection = Arc::new(Connection {
+            ingress: Arc::clone(self),
+            address: from.to_canonical(),
+            upgrades,
+        });
+        let service =
+            hyper::service::service_fn(|request| Arc::clone(&connection).respond(request));
+        if is_http2 {
+            let mut server = http2::Builder::new(TokioExecutor::new());
+            server
+                .timer(TokioTimer::new())
+                .keep_alive_interval(CLIENT_WAIT_MAX)
+                .max_header_list_size(HEADER_BYTES_MAX.into());
+            let mut serving =
+                std::pin::pin!(server.serve_connection(TokioIo::new(stream), service));
+            // hyper has no idle timeout for HTTP/2. Requests in progress finish, and the client reconnects.
+            timeout(5 * CLIENT_WAIT_MAX, &mut serving).await.err()?;
+            serving.as_mut().graceful_shutdown();
+            return serving.await.ok();
+        }
+        let mut server = http1::Builder::new();
+        server
+            .timer(TokioTimer::new())
+            .header_read_timeout(CLIENT_WAIT_MAX)
+            .max_buf_size(HEADER_BYTES_MAX.into());
+        server
+            .serve_connection(TokioIo::new(stream), service)
+            .with_upgrades()
+            .await
+            .ok()?;
+        // Here, so that an upgraded connection still counts against the port's limit.
+        let (client, guest) = upgrade.try_recv().ok()?;
+        tokio::io::copy_bidirectional(
+            &mut TokioIo::new(client.await.ok()?),
+            &mut TokioIo::new(guest.await.ok()?),
+        )
+        .await
+        .ok()
+        .map(drop)
+    }
+}
+
+impl Connection {
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response, Infallible> {
+        let started = tokio::time::Instant::now();
+        let response = self.proxy(request).await.unwrap_or_else(
+            |ApiError {
+                 status,
+                 message: why,
+                 ..
+             }| {
+                let retry = matches!(status.as_u16(), 429 | 503).then_some([(RETRY_AFTER, "1")]);
+                (status, retry, format!("{why}\n")).into_response()
+            },
+        );
+        orchestrator_runtime::metrics::METRICS
+            .ingress
+            .get_or_create(&[("code", response.status().as_u16())])
+            .observe(started.elapsed().as_secs_f64());
+        Ok(response)
+    }
+
+    async fn proxy(&self, mut request: Request<Incoming>) -> Result<Response, ApiError> {
+        let Ingress {
+            node,
+            port,
+            tls,
+            upstreams,
+            network,
+            sandboxes,
+        } = &*self.ingress;
+        let is_grpc = headers::is_grpc(&request);
+        let authority = headers::for_guest(
+            &mut request,
+            self.address,
+            &node.config.network.trusted_proxies,
+            if tls.is_some() { "https" } else { "http" },
+        )?;
+        let client = request.extensions_mut().remove::<OnUpgrade>();
+        if let Some(sandboxes) = sandboxes {
+            return Ok(self.relay(
+                client,
+                sandboxes
+                    .respond(authority.host(), request.map(Body::new))
+                    .await,
+            ));
+        }
+        let route = node.cluster.known().look(|state| match network {
+            Some(network) => {
+                private::route(state, network, authority.host()).map(|it| (None, Some(it)))
+            }
+            None => state
+                .route(*port, authority.host(), request.uri().path())
+                .map(|it| (it.service.clone(), it.function.clone())),
+        });
+        let service = match route {
+            Some((Some(service), _)) => service,
+            Some((_, Some(function))) => {
+                let mut response =
+                    super::lambda::invoke_for_ingress(node, function, request.map(Body::new))
+                        .await?;
+                headers::remove_hop_by_hop(response.headers_mut());
+                return Ok(response);
+            }
+            _ => return Err(ApiError::not_found("no ingress matches this host and path")),
+        };
+
+        if is_grpc {
+            headers::for_grpc(&mut request, authority)?;
+        }
+        Ok(self.relay(
+            client,
+            upstreams
+                .send(node, &service, request)
+                .await?
+                .map(Body::new),
+        ))
+    }
+
+    fn relay(&self, client: Option<OnUpgrade>, mut response: Response) -> Response {
+        *response.version_mut() = Version::HTTP_11;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            headers::remove_hop_by_hop(response.headers_mut());
+        } else if let Some(client) = client {
+            self.upgrades
+                .try_send((client, hyper::upgrade::on(&mut response)))
+                .ok();
+        }
+        response
+    }
+}

@@ -1,0 +1,91 @@
+//! Tells the cluster what this node can run, and publishes Nix closures.
+
+use std::time::Duration;
+
+use crate::{ApiError, Node, Result};
+use orchestrator_cluster::raft::AskError;
+use orchestrator_state::{Change, Command, Done, HealthChange};
+
+const ADVERTISE_INTERVAL: Duration = Duration::from_secs(2);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(20);
+
+impl Node {
+    pub async fn advertise(&self) {
+        let (node, platform) = (self.cluster.me, self.hypervisor.platform.clone());
+        if self.cluster.known().look(|state| {
+            state.schema >= 8
+                && state.nodes.contains_key(&node)
+                && state.platforms.get(&node) != Some(&platform)
+        }) {
+            self.cluster
+                .ask(None, Command::Advertise { node, platform })
+                .await
+                .ok();
+        }
+        let abilities = self.hypervisor.abilities.clone().filter(|it| {
+            self.cluster
+                .known()
+                .look(|state| state.schema >= 10 && state.health.abilities.get(&node) != Some(it))
+        });
+        if let Some(abilities) = abilities {
+            let abilities = Box::new((*abilities).clone());
+            self.cluster
+                .submit(None, HealthChange::Describe { node, abilities })
+                .await
+                .ok();
+        }
+    }
+
+    /// The cluster accepts the advertisement only after its last node is upgraded.
+    pub async fn keep_advertising(&self) {
+        loop {
+            tokio::time::sleep(ADVERTISE_INTERVAL).await;
+            self.advertise().await;
+        }
+    }
+
+    pub async fn publish_closure(&self, path: &str) -> Result<Done> {
+        if !blixard_api::platform::is_store_path(path) {
+            return Err(ApiError::invalid("the body must be a Nix store path"));
+        }
+        // First, so that the pruning of the cache leaves the closure alone.
+        match self.cluster.submit(None, Change::nix_published(path)).await {
+            Ok(_) | Err(AskError::TooNew) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let key = self.nix.publish(path).await.map_err(|error| {
+            ApiError::conflict(format!(
+                "cannot copy the runner to the binary cache: {error}"
+            ))
+        })?;
+        Ok(self.cluster.ask(None, Command::TrustNixKey(key)).await?)
+    }
+
+    /// Removes the paths that no runner needs from the binary cache. Never returns.
+    pub async fn keep_pruning_closures(&self) {
+        let mut pruned = None;
+        loop {
+            tokio::time::sleep(PRUNE_INTERVAL).await;
+            let roots = async || {
+                let roots = self.read(|state| {
+                    let is_owner =
+                        state.schema >= 10 && !state.is_drill() && !state.operations.is_fenced;
+                    (is_owner && !state.nix_keys.is_empty()).then(|| state.nix_roots())
+                });
+                roots.await.ok().flatten()
+            };
+            if !self.cluster.is_steward() {
+                continue;
+            }
+            let Some(wanted) = roots().await.filter(|it| Some(it) != pruned.as_ref()) else {
+                continue;
+            };
+            let keys = self.cluster.known().look(|state| state.nix_keys.clone());
+            let is_current = async || roots().await.is_some_and(|now| now.is_subset(&wanted));
+            match self.nix.prune(&wanted, &keys, is_current).await {
+                Ok(()) => pruned = Some(wanted),
+                Err(error) => tracing::warn!(%error, "cannot prune the Nix cache; retrying"),
+            }
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Checks a request against the cluster's state before it is proposed. Pure.
+
+use blixard_api::model::{Name, VmSpec};
+use blixard_api::requests::SetState;
+
+use blixard_api::definition::VmDefinition;
+use orchestrator_state::{Change, Entry, Phase, Refused, State, Wanted};
+
+/// Refuses a change of an existing VM that would be accepted and then have no effect.
+pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), String> {
+    let Some(vm) = state.vms.get(&spec.name) else {
+        return Ok(());
+    };
+    if vm.wanted == Wanted::Deleted {
+        return Err(Refused::Deleted(spec.name.clone()).to_string());
+    }
+    let exists = |disk: &Name| vm.made.contains(disk) || vm.created.contains(disk);
+    for new in spec.disks.iter().filter(|it| exists(&it.name)) {
+        let Some(old) = vm.spec.disks.iter().find(|it| it.name == new.name) else {
+            continue;
+        };
+        if new.from.is_some() && new.from != old.from {
+            return Err(format!(
+                "disk `{}` already exists, so `from` cannot change; give the new disk another name",
+                new.name
+            ));
+        }
+        if new.size_gb < old.size_gb {
+            return Err(format!(
+                "disk `{}` has {} GiB and cannot shrink; keep that size or raise it",
+                new.name, old.size_gb
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses settings that the VM's image would ignore. Without its mounts, a workload would write to the root disk.
+pub(super) fn check_init(
+    state: &State,
+    spec: &VmSpec,
+    settings: &blixard_api::definition::VmSettings,
+) -> Result<(), String> {
+    let images = state.resolve_images(spec);
+    let image = spec
+        .disks
+        .first()
+        .and_then(|it| state.image(images.get(&it.name)?));
+    match image.filter(|it| it.command_line == "quiet" && settings.needs_current_init()) {
+        Some(image) => Err(format!(
+            "image `{image}` was built by an earlier version, which has no `mounts`, `args` or `restart`; import it again (for `base`: `blixard image import base builtin:base`), and create the VM from the new version"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Refuses a change that would discard the memory of a suspended VM.
+pub(super) fn check_fits_memory(state: &State, definition: &VmDefinition) -> Result<(), String> {
+    let VmDefinition { spec, settings } = definition;
+    let changes_settings = state
+        .vms
+        .get(&spec.name)
+        .is_some_and(|it| it.memory.is_some() && it.guest.settings != **settings);
+    if changes_settings || state.outgrows_memory(spec) {
+        return Err(format!(
+            "VM `{}` is suspended, and this change needs a reboot; use `blixard apply --restart`",
+            spec.name
+        ));
+    }
+    Ok(())
+}
+
+/// Refuses a desired state that the VM cannot reach from its phase, or not without losing data.
+pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Result<(), String> {
+    let Some(vm) = state.vms.get(name) else {
+        return Ok(());
+    };
+    let is_suspended =
+        vm.memory.is_some() && matches!(vm.wanted, Wanted::Suspended | Wanted::Running);
+    if let Some(why) = vm
+        .guest
+        .settings
+        .suspend_obstacle()
+        .filter(|_| request.wanted == Wanted::Suspended)
+    {
+        return Err(format!("`{name}`: {why}"));
+    }
+    match request.wanted {
+        // The state machine refuses this too, but only after it has cancelled a pending restart.
+        Wanted::Suspended
+            if vm.phase != Phase::Running
+                && vm.wanted != Wanted::Suspended
+                && !(is_suspended && state.schema >= 12) =>
+        {
+            Err(Refused::NotRunning(name.clone()).to_string())
+        }
+        // An idle VM suspends itself, so the user may expect a clean shutdown.
+        Wanted::Stopped | Wanted::Asleep if is_suspended && !request.at_once => {
+            Err(Refused::Suspended(name.clone()).to_string())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Applies commands to a private copy of the state.
+pub(super) fn simulate(state: &mut State, commands: Vec<impl Into<Change>>) -> super::Result<()> {
+    for command in commands.into_iter().map(Into::<Change>::into) {
+        if !command.is_supported(state.schema) {
+            return Err(orchestrator_cluster::raft::AskError::TooNew.into());
+        }
+        state.apply_entry(&Entry {
+            id: None,
+            at_ms: 0,
+            command,
+        })?;
+    }
+    Ok(())
+}
+
+/// Refuses a VM that no node could run, however empty the cluster were.
+pub(super) fn check_platform(
+    state: &State,
+    spec: &VmSpec,
+    settings: &blixard_api::definition::VmSettings,
+) -> Result<(), String> {
+    let image = spec.disks.first().and_then(|it| it.image());
+    let may_have_kernel = image.is_some_and(|it| {
+        state
+            .find_image(&it)
+            .ok()
+            .is_none_or(|it| it.parts.contains_key(&blixard_api::image::Part::Kernel))
+    });
+    if settings.uses_runner_driver() && spec.kernel.is_none() && !may_have_kernel {
+        return Err(format!(
+            "{} boots only a kernel; use an image that has one, or --kernel",
+            settings.vmm()
+        ));
+    }
+    let reasons = state.nodes.iter().map(|(id, node)| {
+        Some(format!(
+            "{}: {}",
+            node.name,
+            orchestrator_state::scheduler::platform_obstacle(state, settings, *id)?
+        ))
+    });
+    match reasons.collect::<Option<Vec<_>>>() {
+        Some(reasons) if !reasons.is_empty() => Err(format!(
+            "no node can run VM `{}` ({})",
+            spec.name,
+            reasons.join(". ")
+        )),
+        _ => Ok(()),
+    }
+}

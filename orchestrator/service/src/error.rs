@@ -1,0 +1,177 @@
+//! The error of every service operation.
+
+use std::fmt::Display;
+
+use blixard_api::client::ClientError;
+use blixard_api::error::ErrorCode;
+use hyper::StatusCode;
+
+use orchestrator_cluster::raft::AskError;
+use orchestrator_node::agent::StepError;
+use orchestrator_node::functions::InvokeError;
+use orchestrator_node::storage::DiskError;
+use orchestrator_state::{Refused, ResourceError};
+
+/// The status is HTTP's, so errors from GlideFS and other nodes pass through unchanged.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct ApiError {
+    pub status: StatusCode,
+    pub code: ErrorCode,
+    pub message: String,
+}
+
+impl ApiError {
+    pub fn new(status: StatusCode, why: impl Display) -> Self {
+        Self {
+            status,
+            code: status.into(),
+            message: why.to_string(),
+        }
+    }
+
+    pub(crate) fn with_code(self, code: ErrorCode) -> Self {
+        Self { code, ..self }
+    }
+
+    pub fn invalid(why: impl Display) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, why)
+    }
+
+    pub fn forbidden(why: impl Display) -> Self {
+        Self::new(StatusCode::FORBIDDEN, why)
+    }
+
+    pub fn not_found(why: impl Display) -> Self {
+        Self::new(StatusCode::NOT_FOUND, why)
+    }
+
+    pub fn conflict(why: impl Display) -> Self {
+        Self::new(StatusCode::CONFLICT, why)
+    }
+
+    pub fn unavailable(why: impl Display) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, why)
+    }
+
+    pub fn internal(why: impl Display) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, why)
+    }
+
+    /// Whether the operation may have taken effect despite the error.
+    pub(super) fn is_indeterminate(&self) -> bool {
+        self.status == StatusCode::SERVICE_UNAVAILABLE
+    }
+}
+
+impl From<ClientError> for ApiError {
+    fn from(error: ClientError) -> Self {
+        let status = match &error {
+            ClientError::Refused { status, .. } => *status,
+            ClientError::Unreachable { .. } => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::new(status, error)
+    }
+}
+
+impl From<AskError> for ApiError {
+    fn from(error: AskError) -> Self {
+        match error {
+            AskError::Refused(
+                Refused::NoVm(_)
+                | Refused::NoImage(_)
+                | Refused::Resource(ResourceError::NotFound(..)),
+            ) => Self::not_found(error),
+            AskError::Refused(why) => Self::conflict(&why).with_code(code_of(&why)),
+            AskError::TooNew => Self::conflict(error).with_code(ErrorCode::UpgradeRequired),
+            AskError::Unavailable(_) => Self::new(StatusCode::SERVICE_UNAVAILABLE, error),
+            AskError::Senseless(_) => Self::invalid(error),
+        }
+    }
+}
+
+impl From<Refused> for ApiError {
+    fn from(error: Refused) -> Self {
+        AskError::Refused(error).into()
+    }
+}
+
+impl From<StepError> for ApiError {
+    fn from(error: StepError) -> Self {
+        match error {
+            StepError::Cluster(error) => error.into(),
+            error => Self::internal(error),
+        }
+    }
+}
+
+impl From<ResourceError> for ApiError {
+    fn from(error: ResourceError) -> Self {
+        Refused::from(error).into()
+    }
+}
+
+impl From<DiskError> for ApiError {
+    fn from(error: DiskError) -> Self {
+        match error.is_final {
+            true => Self::conflict(error),
+            false => Self::internal(error),
+        }
+    }
+}
+
+impl From<InvokeError> for ApiError {
+    fn from(error: InvokeError) -> Self {
+        let status = match error {
+            InvokeError::NotFound(_) => StatusCode::NOT_FOUND,
+            InvokeError::NotJson(_) => StatusCode::BAD_REQUEST,
+            InvokeError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            InvokeError::Throttled(_) => StatusCode::TOO_MANY_REQUESTS,
+            InvokeError::NotStarted(_) | InvokeError::Unavailable(_) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+        };
+        Self::new(status, error)
+    }
+}
+
+/// The error of a request that was forwarded to another node.
+impl From<(ClientError, ErrorCode)> for ApiError {
+    fn from((error, code): (ClientError, ErrorCode)) -> Self {
+        Self::from(error).with_code(code)
+    }
+}
+
+fn code_of(why: &Refused) -> ErrorCode {
+    use ResourceError as E;
+    match why {
+        Refused::Exists(_)
+        | Refused::Resource(
+            E::Exists(..) | E::TokenExists(_) | E::NameTaken(..) | E::RestoreNameTaken(..),
+        ) => ErrorCode::AlreadyExists,
+        Refused::PortTaken { .. }
+        | Refused::DiskTaken { .. }
+        | Refused::ImageInUse { .. }
+        | Refused::Resource(
+            E::InUse(..)
+            | E::PortTaken(..)
+            | E::RouteTaken(_)
+            | E::HostTaken
+            | E::TakenElsewhere(_)
+            | E::Overlaps(_)
+            | E::Attached(..),
+        ) => ErrorCode::InUse,
+        Refused::TooManyImages(_)
+        | Refused::Resource(
+            E::TooMany(..) | E::TooManyAliases(_) | E::OverShare(..) | E::NoAddress(_),
+        ) => ErrorCode::LimitReached,
+        Refused::Stale(_) | Refused::Resource(E::Outdated | E::Locked(_) | E::Deploying(_)) => {
+            ErrorCode::ConcurrentChange
+        }
+        Refused::Resource(E::OverQuota(..)) => ErrorCode::QuotaExceeded,
+        Refused::Resource(E::Owned(..)) => ErrorCode::OwnedByOther,
+        Refused::Resource(E::Ambiguous(..)) => ErrorCode::AmbiguousName,
+        Refused::Resource(E::NoRecoveryPoint(_) | E::NoVersion(..)) => ErrorCode::NotFound,
+        _ => ErrorCode::Conflict,
+    }
+}

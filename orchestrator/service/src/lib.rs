@@ -1,0 +1,160 @@
+//! The operations of the API, independent of any transport: validate a request, then propose it to Raft or carry it
+//! out.
+//!
+//! This crate is internal to `blixardd`, and is not an API. The `orchestrator` crate has the released paths.
+
+#![expect(
+    missing_debug_implementations,
+    reason = "its types are public only to the daemon"
+)]
+#![recursion_limit = "256"]
+
+mod access;
+mod actions;
+mod admission;
+mod apply;
+mod error;
+mod gitops;
+pub mod leader;
+mod listing;
+mod recovery;
+mod reports;
+pub mod resources;
+pub mod response;
+pub mod sandboxes;
+mod sessions;
+mod views;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use blixard_api::client::Client;
+use blixard_api::model::{Name, NodeId};
+use blixard_api::requests::Options;
+use hyper::StatusCode;
+use tokio::sync::watch;
+
+pub use access::authorization::Caller;
+pub use actions::functions::FunctionService;
+pub use error::ApiError;
+pub use listing::{ListOptions, Page};
+use orchestrator_cluster::identity::Identity;
+use orchestrator_cluster::raft::Cluster;
+use orchestrator_node::ceph::Volumes;
+use orchestrator_state::{Command, Done, Refused, State, Vm};
+use orchestrator_vmm::drivers::Drivers;
+pub use recovery::backups::VmBackup;
+pub use resources::ingress::certified_key;
+pub use sessions::balancer::{Balancer, Endpoint};
+pub use sessions::calls::{GuestCall, JobOutput, Output};
+pub use sessions::console_lock::Consoles;
+pub use sessions::datagrams::DATAGRAM_BYTES_MAX;
+
+const READY_WAIT_MAX: Duration = Duration::from_secs(3);
+
+type Result<T, E = ApiError> = std::result::Result<T, E>;
+
+/// The service of one node, over a hypervisor driver `H` and a storage driver `S`.
+#[derive(Clone, Debug)]
+pub struct Node<H = Drivers, S = Volumes> {
+    pub cluster: Cluster,
+    pub hypervisor: H,
+    pub disks: S,
+    /// `None` on a single node that does not listen for others.
+    pub identity: Option<Identity>,
+    /// The address that other nodes connect to.
+    pub address: Option<String>,
+    /// The address on which the node listens for the VMs' ports.
+    pub ports_on: IpAddr,
+    pub consoles: Consoles,
+    /// The configuration, with an absolute `data_dir`.
+    pub config: std::sync::Arc<blixard_api::config::Config>,
+    pub nix: orchestrator_node::storage::nix::NixCache,
+    pub functions: FunctionService,
+    pub overlay: orchestrator_network::Overlay,
+    pub holds: orchestrator_node::agent::holds::Holds,
+    pub guests: orchestrator_node::guest::Guests,
+    /// Uploads are spooled on this directory's filesystem.
+    pub images_dir: std::path::PathBuf,
+    /// False until the node has joined its cluster after a start.
+    pub is_ready: watch::Sender<bool>,
+}
+
+impl<H, S> Node<H, S> {
+    pub async fn wait_until_ready(&self) -> Result<()> {
+        let mut ready = self.is_ready.subscribe();
+        let waited = tokio::time::timeout(READY_WAIT_MAX, ready.wait_for(|it| *it)).await;
+        let text = "this node is starting and has not reached a quorum of its cluster yet";
+        waited
+            .map(drop)
+            .map_err(|_late| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text.to_owned()))
+    }
+
+    /// A linearizable read.
+    pub async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T> {
+        Ok(self.cluster.current().await?.look(read))
+    }
+
+    pub async fn propose(&self, command: Command, options: &Options) -> Result<Done> {
+        Ok(self
+            .cluster
+            .ask(options.request_id.clone(), command)
+            .await?)
+    }
+
+    /// Releases a lock in the cluster state. It retries until there is a quorum, because no other node would release it.
+    async fn propose_release(&self, id: String, command: Command) -> Result<Done> {
+        loop {
+            match self.cluster.ask(Some(id.clone()), command.clone()).await {
+                Err(orchestrator_cluster::raft::AskError::Unavailable(_)) => {
+                    tokio::time::sleep(READY_WAIT_MAX).await;
+                }
+                outcome => return Ok(outcome?),
+            }
+        }
+    }
+
+    /// Runs an admission check. A repeated request skips it, because its first attempt may have changed the state.
+    async fn admit(
+        &self,
+        options: &Options,
+        check: impl FnOnce(&State) -> Result<(), String>,
+    ) -> Result<()> {
+        match self.read(check).await? {
+            Err(why)
+                if self
+                    .earlier_result(options.request_id.as_deref())
+                    .await?
+                    .is_none() =>
+            {
+                Err(ApiError::conflict(why))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn earlier_result(&self, request_id: Option<&str>) -> Result<Option<Done>> {
+        match request_id {
+            Some(id) => Ok(self.read(|state| state.answered(id)).await?.transpose()?),
+            None => Ok(None),
+        }
+    }
+
+    async fn find_vm(&self, name: &Name) -> Result<Vm> {
+        let vm = self.read(|state| state.vms.get(name).cloned()).await?;
+        Ok(vm.ok_or_else(|| Refused::NoVm(name.clone()))?)
+    }
+
+    /// A client for `node`, if the request has to be forwarded there.
+    fn forward_to(&self, node: Option<NodeId>, options: &Options) -> Result<Option<Client>> {
+        let other = node.filter(|it| *it != self.cluster.me && !options.passed_on);
+        Ok(other.map(|it| self.cluster.client(it)).transpose()?)
+    }
+}
+
+fn random_token() -> Result<String> {
+    let mut bytes = [0; 32];
+    let flags = rustix::rand::GetRandomFlags::empty();
+    rustix::rand::getrandom(&mut bytes, flags).map_err(ApiError::internal)?;
+    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+}

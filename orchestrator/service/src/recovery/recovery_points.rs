@@ -1,0 +1,235 @@
+//! Lists, restores and deletes recovery points: the trash, backups and salvage.
+
+use blixard_api::model::{DiskSpec, Generation, Name};
+use blixard_api::recovery::{PointRestored, Purge, RecoveryPoint, RestorePoint};
+use blixard_api::requests::Options;
+use blixard_api::storage::Backing;
+use blixard_api::volume::SnapshotAction;
+
+use crate::resources::names::{Link, Localizer};
+use crate::{ApiError, Caller, Node, Result};
+use orchestrator_node::storage::Storage as _;
+use orchestrator_runtime::clock::now_ms;
+use orchestrator_state::{ArchiveChange, Done, Footprint, Memory, ResourceError, State};
+
+impl Node {
+    pub async fn list_recovery_points(&self, caller: &Caller) -> Result<Vec<RecoveryPoint>> {
+        let mut all = self.read(State::recovery_points).await?;
+        all.retain(|it| may_see(caller, it.namespace.as_ref()));
+        for it in &mut all {
+            it.disks
+                .iter_mut()
+                .chain(&mut it.policy)
+                .chain([&mut it.name])
+                .for_each(|key| *key = key.to_local());
+            Localizer {
+                namespace: None,
+                reader: caller.namespace.as_ref(),
+            }
+            .text(&mut it.note);
+        }
+        Ok(all)
+    }
+
+    /// The caller must not cancel this, or forks stay behind.
+    pub async fn restore_point(
+        &self,
+        caller: &Caller,
+        id: u64,
+        mut how: RestorePoint,
+        options: &Options,
+    ) -> Result<PointRestored> {
+        let mut restored = PointRestored::default();
+        if self
+            .earlier_result(options.request_id.as_deref())
+            .await?
+            .is_some()
+        {
+            return Ok(restored);
+        }
+        let snapshot = self.read(|state| find(state, caller, id)).await??;
+        how.name = self
+            .cluster
+            .known()
+            .look(|state| restored_key(state, caller, id, how.name.as_ref()))?;
+        let plan = Box::new(
+            self.read(|state| state.plan_restore(id, &how, now_ms()))
+                .await??,
+        );
+        restored.vm = plan.vm.as_ref().map(|it| it.spec.name.to_local());
+        restored.notes.clone_from(&plan.surroundings.notes);
+        restored.volumes = plan.disks.iter().map(|it| it.0.to_local()).collect();
+        let memory = plan
+            .vm
+            .as_ref()
+            .map(|it| &it.spec.name)
+            .zip(plan.memory.as_ref());
+        let forks = self
+            .cluster
+            .known()
+            .look(|state| state.forks_for(&plan, snapshot.as_deref()));
+        // A repeat of an interrupted restore adopts the forks that it left.
+        let (token, mut forked) = (format!("restore-{id}"), 0);
+        let outcome: Result<Done> = async {
+            for (disk, backing) in &forks {
+                self.fork_synced(disk.clone(), backing, &token).await?;
+                forked += 1;
+            }
+            let memory = match memory {
+                Some((_, (_, saved))) => Some(self.restored_memory(saved.bytes, &forks).await?),
+                None => None,
+            };
+            let restore = ArchiveChange::Restore {
+                id,
+                how,
+                memory,
+                copies: plan.copies.clone(),
+            };
+            Ok(self
+                .cluster
+                .submit(options.request_id.clone(), restore)
+                .await?)
+        }
+        .await;
+        if outcome.as_ref().is_err_and(|it| !it.is_indeterminate()) {
+            self.discard_forks(&forks[..forked]).await;
+        }
+        outcome.map(|_| restored)
+    }
+
+    /// A volume in use is forked through a temporary snapshot, for which its node syncs the guest.
+    async fn fork_synced(&self, mut disk: DiskSpec, backing: &Backing, token: &str) -> Result<()> {
+        let is_in_use = |it: &Name| {
+            self.cluster
+                .known()
+                .look(|state| state.owner(it).is_some_and(|it| it.runs_at().is_some()))
+        };
+        let Some(source) = disk
+            .from
+            .as_ref()
+            .and_then(|it| it.parse().ok())
+            .filter(is_in_use)
+        else {
+            return Ok(self.disks.clone_in(&disk, backing, token).await?);
+        };
+        let (snapshot, options) = (
+            orchestrator_node::storage::automatic_snapshot(),
+            Options::default(),
+        );
+        self.volume_snapshots(&source, &SnapshotAction::Create(snapshot.clone()), &options)
+            .await?;
+        disk.from = Some(format!("{source}@{snapshot}"));
+        let forked = self.disks.clone_in(&disk, backing, token).await;
+        // One that stays is pruned like any automatic snapshot.
+        self.volume_snapshots(&source, &SnapshotAction::Delete(snapshot), &options)
+            .await
+            .ok();
+        Ok(forked?)
+    }
+
+    /// The last fork is the memory image, which fits the others as they are now.
+    async fn restored_memory(&self, bytes: u64, forks: &[(DiskSpec, Backing)]) -> Result<Memory> {
+        let mut memory = Memory {
+            bytes,
+            cuts: [].into(),
+        };
+        for (disk, backing) in forks.iter().rev().skip(1) {
+            let cut = match backing.class.is_glidefs() {
+                true => self.disks.cut(&disk.name).await?,
+                false => Some(0),
+            };
+            memory.cuts.extend(cut.map(|it| (disk.name.clone(), it)));
+        }
+        Ok(memory)
+    }
+
+    pub(crate) async fn discard_forks(&self, forks: &[(DiskSpec, Backing)]) {
+        // A concurrent restore of the same point shares the forks, and may have succeeded.
+        let is_used = self.read(|state| forks.iter().any(|it| state.volume(&it.0.name).is_ok()));
+        if is_used.await.unwrap_or(true) {
+            return;
+        }
+        for (DiskSpec { name, .. }, backing) in forks {
+            let discarded = match backing.class.is_glidefs() {
+                true => self.disks.discard_fork(name).await.map_err(ApiError::from),
+                false => self
+                    .disks
+                    .delete_in(name, backing, Generation(0))
+                    .await
+                    .map_err(ApiError::from),
+            };
+            if let Err(error) = discarded {
+                tracing::warn!(disk = %name, error = error.message, "cannot clean up the disk of a failed restore; delete it manually");
+            }
+        }
+    }
+
+    /// Returns before the store is cleaned up. The point is listed until then.
+    pub async fn delete_point(
+        &self,
+        caller: &Caller,
+        id: u64,
+        how: Purge,
+        options: &Options,
+    ) -> Result<Done> {
+        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
+            return Ok(done);
+        }
+        if let Some(snapshot) = self.read(|state| find(state, caller, id)).await?? {
+            return Err(ApiError::conflict(format!(
+                "this is a backup; an admin can delete it with `blixard vm snapshot delete NAME {snapshot}`, or with `blixard trash purge NAME --backups` if its VM is deleted"
+            )));
+        }
+        if how.backups {
+            caller.require_admin("delete backups")?;
+        }
+        let expire = ArchiveChange::Expire {
+            id,
+            with_backups: how.backups,
+        };
+        Ok(self
+            .cluster
+            .submit(options.request_id.clone(), expire)
+            .await?)
+    }
+}
+
+/// Returns a backup's snapshot. Another namespace's point looks like one that does not exist.
+fn find(state: &State, caller: &Caller, id: u64) -> Result<Option<String>, ResourceError> {
+    let found = state
+        .saved(id)
+        .filter(|it| may_see(caller, it.0.namespace.as_ref()));
+    Ok(found
+        .ok_or(ResourceError::NoRecoveryPoint(id))?
+        .1
+        .map(str::to_owned))
+}
+
+fn may_see(caller: &Caller, namespace: Option<&Name>) -> bool {
+    match &caller.namespace {
+        Some(own) => namespace == Some(own),
+        None => namespace.is_some() || caller.is_admin(),
+    }
+}
+
+/// The key of what a restore creates, unless it is the saved one. The point of a deleted namespace goes to `default`.
+fn restored_key(
+    state: &State,
+    caller: &Caller,
+    id: u64,
+    name: Option<&Name>,
+) -> Result<Option<Name>> {
+    let (saved, _) = state.saved(id).ok_or(ResourceError::NoRecoveryPoint(id))?;
+    let owner = Caller {
+        namespace: saved.namespace.clone(),
+        ..caller.clone()
+    };
+    let is_usable = owner
+        .check(state, &Footprint::defining(saved.kind(), &saved.name))
+        .is_ok();
+    let name = name
+        .cloned()
+        .or((!is_usable).then(|| saved.name.to_local()));
+    name.map(|it| owner.key(state, Link::Defines, saved.kind(), &it))
+        .transpose()
+}

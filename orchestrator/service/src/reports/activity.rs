@@ -1,0 +1,63 @@
+//! Collects the resource usage of running VMs from all nodes.
+
+use blixard_api::model::{Name, NodeId};
+use blixard_api::requests::Options;
+use blixard_api::resources::VmActivity;
+use futures_util::future::join_all;
+use hyper::Method;
+
+use crate::Node;
+use orchestrator_vmm::{Hypervisor, VmInstance};
+
+impl<H: Hypervisor, S> Node<H, S> {
+    /// Leaves out the VMs of nodes that do not respond.
+    pub async fn activity(&self, options: &Options) -> Vec<VmActivity> {
+        let mut found = self.local_activity().await.unwrap_or_default();
+        if !options.passed_on {
+            let requests = self.cluster.known().look(|state| {
+                let others = state
+                    .nodes
+                    .iter()
+                    .filter(|(id, it)| **id != self.cluster.me && !it.is_lost);
+                join_all(others.map(|(id, _)| self.remote_activity(*id)))
+            });
+            found.extend(requests.await.into_iter().flatten().flatten());
+            found.sort_by(|a, b| a.name.cmp(&b.name));
+        }
+        found
+    }
+
+    async fn remote_activity(&self, node: NodeId) -> Option<Vec<VmActivity>> {
+        let client = self.cluster.client(node).ok()?;
+        client
+            .ask(Method::GET, "/v1/activity?passed_on=true", None)
+            .await
+            .ok()
+    }
+
+    async fn local_activity(&self) -> Option<Vec<VmActivity>> {
+        let instances = self.hypervisor.list().await.ok()?;
+        let node = self
+            .cluster
+            .known()
+            .look(|state| Some(state.nodes.get(&self.cluster.me)?.name.clone()))?;
+        let samples = join_all(
+            instances
+                .into_iter()
+                .map(|it| self.sample(it, node.clone())),
+        );
+        Some(samples.await.into_iter().flatten().collect())
+    }
+
+    async fn sample(&self, instance: VmInstance, node: Name) -> Option<VmActivity> {
+        let usage = self.hypervisor.activity(&instance).await.ok()?;
+        Some(VmActivity {
+            name: instance.name,
+            node,
+            generation: instance.generation.0,
+            busy_ms: u64::try_from(usage.busy.as_millis()).unwrap_or(u64::MAX),
+            written_bytes: usage.written_bytes,
+            connections: usage.connections,
+        })
+    }
+}

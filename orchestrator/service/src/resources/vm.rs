@@ -1,0 +1,243 @@
+//! VMs.
+
+use blixard_api::apply::{Action, Declaration};
+use blixard_api::definition::VmDefinition;
+use blixard_api::kinds;
+use blixard_api::model::DiskSpec;
+use blixard_api::model::Name;
+use blixard_api::requests::Options;
+use blixard_api::requests::{Restart, SetState};
+use blixard_api::storage::SHARE_PREFIX;
+use serde_json::Value;
+
+use super::{Deletion, Diff, Host, Link, Localizer, Rules, Visit, confine_port, names};
+use crate::views;
+use crate::{ApiError, Node, Result, admission};
+use orchestrator_state::{Command, Define, Done, Footprint, Kind, State, Vm, Wanted};
+
+impl Rules for kinds::Vm {
+    const SAMPLE: [&str; 2] = [
+        r#"{"disks": [{"name": "root"}], "secrets": {"A": "target"}}"#,
+        r#"{"cpus": 2}"#,
+    ];
+
+    fn statuses(state: &State, key: &Name) -> Vec<Self::Status> {
+        Vec::from_iter(state.vms.get(key).map(|it| views::with_workload(state, it)))
+    }
+
+    async fn observe(node: &Node, page: &mut [(Name, Self::Status)]) {
+        let mut notes = node.cluster.known().look(views::salvage_notes);
+        for (key, status) in page {
+            status.salvage = notes.remove(key).unwrap_or_default();
+        }
+    }
+
+    fn localize(status: &mut Self::Status, names: &Localizer<'_>) {
+        let (mut definition, vm) = (status.definition(), &mut status.vm);
+        names.spec::<Self>(&mut definition);
+        names.name(&mut vm.name);
+        (vm.spec, vm.settings) = (definition.spec, definition.settings);
+        vm.created_disks = vm.created_disks.iter().map(Name::to_local).collect();
+        vm.why
+            .iter_mut()
+            .chain(&mut status.salvage)
+            .for_each(|it| names.text(it));
+    }
+
+    /// A VM that is rebooting counts with the definition that it is about to get.
+    fn current(state: &State, key: &Name) -> Option<Self::Spec> {
+        let vm = state.vms.get(key)?;
+        Some(match &vm.next {
+            Some(next) => VmDefinition {
+                spec: (**next).clone(),
+                settings: vm.guest.next_settings.clone().unwrap_or_default(),
+            },
+            None => vm.definition(),
+        })
+    }
+
+    fn references(spec: &mut Self::Spec, visit: Visit<'_>) {
+        let written = spec.spec.clone();
+        spec.spec
+            .disks
+            .iter_mut()
+            .for_each(|it| visit(Link::Defines, Kind::Volume, &mut it.name));
+        spec.follow_renamed_disks(&written);
+        visit_uses(spec, visit);
+    }
+
+    fn complete(state: &State, spec: &mut Self::Spec, written: Option<&Value>) {
+        keep_line_ends(
+            written.and(Self::current(state, &spec.spec.name)).as_ref(),
+            spec,
+        );
+        let existing = state
+            .vms
+            .get(&spec.spec.name)
+            .map_or(&[][..], |it| &it.spec.disks);
+        for disk in &mut spec.spec.disks {
+            let Some(old) = existing.iter().find(|it| it.name == disk.name) else {
+                continue;
+            };
+            // The name of the source may lead to another key by now, or to none.
+            if source_name(old) == source_name(disk) {
+                disk.from.clone_from(&old.from);
+            }
+            if written.is_some_and(|it| omits_size(it, &disk.name)) {
+                disk.size_gb = old.size_gb;
+            }
+        }
+    }
+
+    fn validate(state: &State, spec: &Self::Spec) -> Result<()> {
+        admission::check_change(state, &spec.spec).map_err(ApiError::conflict)
+    }
+
+    fn confine(state: &State, spec: &Self::Spec) -> Result<()> {
+        let old = state.vms.get(&spec.spec.name);
+        let lists = [
+            (&spec.spec.ports, old.map(|it| &it.spec.ports)),
+            (
+                &spec.settings.udp_ports,
+                old.map(|it| &it.guest.settings.udp_ports),
+            ),
+        ];
+        lists.into_iter().try_for_each(|(wanted, held)| {
+            let ports = wanted.iter().map(|it| it.listen);
+            ports
+                .filter(|port| held.into_iter().flatten().all(|it| it.listen != *port))
+                .try_for_each(confine_port)
+        })
+    }
+
+    fn footprint(state: &State, spec: &Self::Spec) -> Footprint {
+        Footprint::of_vm(
+            state,
+            spec,
+            state.vms.get(&spec.spec.name).map(Vm::definition).as_ref(),
+        )
+    }
+
+    fn diff(state: &State, spec: &Self::Spec, _: &Declaration, _: &[Declaration]) -> Diff {
+        let diff = Diff::of::<Self>(state, spec);
+        let needs_reboot = |vm: &Vm| {
+            vm.placement.is_some()
+                || vm.wanted == Wanted::Suspended
+                    && (!vm.spec.boots_like(&spec.spec) || vm.guest.settings != *spec.settings)
+        };
+        match diff.action == Action::Update
+            && state
+                .vms
+                .get(&spec.spec.name)
+                .is_some_and(|it| !it.changes_live_to(spec) && needs_reboot(it))
+        {
+            true => Diff {
+                action: Action::Restart,
+                ..diff
+            },
+            false => diff,
+        }
+    }
+
+    async fn prepare(node: &Node, spec: &mut Self::Spec, _: &mut Host) -> Result<()> {
+        node.check_spec(spec).await
+    }
+
+    fn commands(state: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Command>> {
+        let how = if state.vms.contains_key(&spec.spec.name) {
+            Define::Change
+        } else {
+            Define::Create
+        };
+        Ok(vec![Command::define(spec, how)])
+    }
+
+    fn simulate(state: &mut State, spec: Self::Spec, host: &Host) -> Result<()> {
+        match state.vms.contains_key(&spec.spec.name) {
+            true => Ok(state.redefine_for_dry_run(spec)?),
+            false => admission::simulate(state, Self::commands(state, spec, host)?),
+        }
+    }
+
+    async fn put(node: &Node, spec: Self::Spec, action: Action, options: &Options) -> Result<Done> {
+        let key = spec.spec.name.clone();
+        match action {
+            Action::Create => node.create_vm(spec, options).await,
+            // One command stops, changes and starts it, so that an interrupted client leaves nothing half done.
+            Action::Restart => {
+                node.resume_for_reboot(&key).await?;
+                node.restart(
+                    key,
+                    Restart {
+                        at_once: false,
+                        next: Some(Box::new(spec)),
+                    },
+                    options,
+                )
+                .await
+            }
+            _ => node.update_vm(&key, spec, options).await,
+        }
+    }
+
+    fn is_deleting(state: &State, key: &Name) -> bool {
+        state
+            .vms
+            .get(key)
+            .is_some_and(|it| it.wanted == Wanted::Deleted)
+    }
+
+    async fn delete(node: &Node, key: Name, how: Deletion, options: &Options) -> Result<Done> {
+        if how.purge && !how.keep_disks {
+            return node.purge_vm(key, options).await;
+        }
+        node.set_state(
+            key,
+            SetState {
+                wanted: Wanted::Deleted,
+                at_once: false,
+                keep_disks: how.keep_disks,
+            },
+            options,
+        )
+        .await
+    }
+}
+
+pub(super) fn visit_uses(VmDefinition { spec, settings }: &mut VmDefinition, visit: Visit<'_>) {
+    spec.disks
+        .iter_mut()
+        .for_each(|it| names::visit_source(it, visit));
+    settings
+        .network
+        .iter_mut()
+        .for_each(|it| visit(Link::Uses, Kind::Network, it));
+    settings
+        .secrets
+        .values_mut()
+        .for_each(|it| visit(Link::Uses, Kind::Secret, it));
+    for share in &mut settings.shares {
+        names::visit_within(&mut share.source, SHARE_PREFIX, |it| {
+            visit(Link::Uses, Kind::Volume, it);
+        });
+    }
+}
+
+/// Earlier versions stored a file's CRLF line ends. That difference alone must not reboot a VM.
+pub(super) fn keep_line_ends(old: Option<&VmDefinition>, new: &mut VmDefinition) {
+    let stored = old.and_then(|it| it.settings.user_data.as_ref());
+    if stored.map(|it| it.replace("\r\n", "\n")) == new.settings.user_data {
+        new.settings.user_data = stored.cloned();
+    }
+}
+
+fn source_name(disk: &DiskSpec) -> Option<String> {
+    let mut disk = disk.clone();
+    names::visit_source(&mut disk, &mut |_, _, it| *it = it.to_local());
+    disk.from
+}
+
+fn omits_size(written: &Value, disk: &Name) -> bool {
+    let mut disks = written["disks"].as_array().into_iter().flatten();
+    !disks.any(|it| it["name"] == disk.local() && it.get("size_gb").is_some())
+}

@@ -1,0 +1,49 @@
+//! Says why the scheduler chose a node. Pure.
+
+use std::collections::BTreeSet;
+
+use blixard_api::model::NodeId;
+
+use super::warmth::Warmth;
+use super::{baseline, cached, free, near, preferred, why_not};
+use crate::{State, Vm};
+
+pub(crate) fn reason(state: &State, warmth: &Warmth, vm: &Vm, node: NodeId) -> String {
+    if vm.evicted.is_some_and(|it| it.node == node) {
+        return "the node came back before the VM had moved".to_owned();
+    }
+    if vm.guest.deployment.is_some() {
+        return "it had the fewest replicas of the deployment".to_owned();
+    }
+    let cached = cached(state, warmth, vm);
+    let free_mb = free(state, node).memory_mb;
+    let mut text = match cached
+        .get(&node)
+        .filter(|_| preferred(state, vm, &cached).contains(&node))
+    {
+        Some(it) if it.bytes > 0 => format!("it had {}% of the VM's data in its cache", it.percent),
+        Some(_) => "it was the last to use the VM's data".to_owned(),
+        None if near(state, vm).contains(&node) => {
+            "it ran a VM that this one should be near".to_owned()
+        }
+        None if baseline(state, vm, &BTreeSet::new()) == Some(node) => {
+            format!("it had the most free memory of the eligible nodes ({free_mb} MiB)")
+        }
+        None => format!("it had {free_mb} MiB free, and better nodes were starting other VMs"),
+    };
+    let own_bytes = cached.get(&node).map_or(0, |it| it.weighted_bytes);
+    if let Some((warmest, _)) = cached
+        .iter()
+        .filter(|it| it.1.weighted_bytes > own_bytes)
+        .max_by_key(|it| it.1.weighted_bytes)
+        && let Some(other) = state.nodes.get(warmest)
+    {
+        let why =
+            why_not(state, vm, *warmest).map_or("it was busier".to_owned(), |it| it.to_string());
+        text += &format!(
+            "; {} was warmer, but was passed over: {why:.200}",
+            other.name
+        );
+    }
+    text
+}

@@ -1,0 +1,166 @@
+//! Placement by cache reports.
+
+use serde_json::{Value, json};
+
+use super::warmth::{CachedVolume, REPORT_VOLUMES_MAX};
+use super::*;
+use crate::scheduler::reconcile::{next_commands, with_reason};
+use crate::{Command, Request, SCHEMA};
+
+const MIB: u64 = 1 << 20;
+
+fn apply(state: &mut State, command: Value) {
+    let command = serde_json::from_value(command).expect("a command");
+    state
+        .apply(&Request {
+            id: None,
+            at_ms: 1,
+            command,
+        })
+        .expect("accepted");
+}
+
+fn cluster(nodes: u64) -> State {
+    let mut state = State::default();
+    for node in 1..=nodes {
+        let resources = json!({"cpus": 64, "memory_mb": 262_144});
+        apply(
+            &mut state,
+            json!({"join": {"node": node, "name": format!("n{node}"), "resources": resources, "schema": SCHEMA}}),
+        );
+    }
+    state
+}
+
+fn report(name: &str, cached_mib: u64, weighted_mib: u64) -> Vec<CachedVolume> {
+    vec![CachedVolume {
+        name: name.to_owned(),
+        data_bytes: 1000 * MIB,
+        cached_bytes: cached_mib * MIB,
+        weighted_bytes: weighted_mib * MIB,
+    }]
+}
+
+/// Applies the leader's decisions until it has none. The first placement of each pass must be what `plan` showed.
+fn settle(state: &mut State, warmth: &Warmth) {
+    loop {
+        let commands = next_commands(state, warmth, &mut None);
+        match commands.first() {
+            None => return,
+            Some(Command::Place { vm, node }) => assert_eq!(
+                plan_with(state, warmth, &state.vms[vm])
+                    .chosen()
+                    .map(|it| it.node),
+                Some(*node)
+            ),
+            Some(_) => {}
+        }
+        for command in commands {
+            apply(state, json!(with_reason(state, warmth, command)));
+        }
+    }
+}
+
+fn vm<'a>(state: &'a State, name: &str) -> &'a Vm {
+    &state.vms[&name.parse().expect("a name")]
+}
+
+#[test]
+fn create_drain_and_failover_follow_the_weighted_bytes() {
+    let (mut state, mut warmth) = (cluster(4), Warmth::default());
+    warmth.replace(NodeId(2), report("web", 300, 300));
+    // Fewer bytes, but they include the boot working set.
+    warmth.replace(NodeId(3), report("web", 200, 500));
+    warmth.replace(NodeId(4), report("web", 900, 900));
+    apply(
+        &mut state,
+        json!({"create": {"spec": {"name": "web", "disks": [{"name": "web"}]}}}),
+    );
+    let plan = plan_with(&state, &warmth, vm(&state, "web"));
+    let ranked: Vec<_> = plan
+        .nodes
+        .iter()
+        .map(|it| (it.node.0, it.cached_bytes / MIB, it.cached_percent))
+        .collect();
+    assert_eq!(
+        ranked,
+        [(4, 900, 90), (3, 200, 20), (2, 300, 30), (1, 0, 0)]
+    );
+    settle(&mut state, &warmth);
+    assert_eq!(
+        vm(&state, "web").guest.placement_reason.as_deref(),
+        Some("it had 90% of the VM's data in its cache")
+    );
+    let generation = vm(&state, "web").placement.expect("placed").generation;
+    apply(
+        &mut state,
+        json!({"report": {"vm": "web", "generation": generation, "found": "running"}}),
+    );
+    for command in [
+        json!({"drain": {"node": 4, "is_draining": true}}),
+        json!({"hear": {"node": 4, "is_lost": true}}),
+    ] {
+        let mut state = state.clone();
+        apply(&mut state, command);
+        settle(&mut state, &warmth);
+        assert!(vm(&state, "web").is_on(NodeId(3)));
+    }
+}
+
+#[test]
+fn a_report_overrules_the_last_node() {
+    let (state, mut warmth) = (cluster(3), Warmth::default());
+    let spec =
+        serde_json::from_value(json!({"name": "web", "disks": [{"name": "web"}]})).expect("a spec");
+    let web = Vm {
+        last_node: Some(NodeId(3)),
+        ..Vm::new(spec, 0)
+    };
+    assert_eq!(choose(&state, &web), Some(NodeId(3)));
+    warmth.replace(NodeId(2), report("web", 100, 100));
+    warmth.replace(NodeId(3), report("web", 0, 0));
+    assert_eq!(
+        choose_with(&state, &warmth, &web, &BTreeSet::new()),
+        Some(NodeId(2))
+    );
+    // Entries beyond the limit are dropped.
+    let mut volumes = vec![CachedVolume::default(); REPORT_VOLUMES_MAX];
+    volumes.extend(report("web", 100, 100));
+    warmth.replace(NodeId(2), volumes);
+    assert!(!warmth.of(&state, &web).contains_key(&NodeId(2)));
+}
+
+#[test]
+fn a_hundred_forks_prefer_the_warm_node_and_still_spread() {
+    let (mut state, mut warmth) = (cluster(3), Warmth::default());
+    warmth.replace(NodeId(3), report("golden", 1000, 1000));
+    for number in 0..100 {
+        let name = format!("ci-{number}");
+        apply(
+            &mut state,
+            json!({"create": {"spec": {"name": name, "disks": [{"name": name, "from": "golden@v1"}]}}}),
+        );
+    }
+    settle(&mut state, &warmth);
+    let [first, second, warm] = [1, 2, 3].map(|node| state.on(NodeId(node)).count());
+    assert_eq!(first + second + warm, 100);
+    assert!(
+        warm > first.max(second) && warm <= 45,
+        "{first}, {second}, {warm}"
+    );
+    assert!(vm(&state, "ci-0").is_on(NodeId(3)));
+}
+
+#[test]
+fn apart_holds_whichever_vm_comes_first() {
+    let db = json!({"name": "db", "kernel": "/k", "place": {"apart": {"app.kubernetes.io/name": "web"}}});
+    let web = json!({"name": "web", "kernel": "/k", "labels": {"app.kubernetes.io/name": "web"}});
+    for order in [[&db, &web], [&web, &db]] {
+        let mut state = cluster(1);
+        for spec in order {
+            apply(&mut state, json!({"create": {"spec": spec}}));
+            settle(&mut state, &Warmth::default());
+        }
+        assert_eq!(state.on(NodeId(1)).count(), 1);
+    }
+}

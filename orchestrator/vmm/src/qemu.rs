@@ -1,0 +1,608 @@
+//! The QEMU driver, with or without KVM.
+//!
+//! Each VM is a separate daemon with a directory, named by VM and generation, for its `qmp` and `console` sockets. A
+//! restarted blixardd finds all VMs by listing these directories. Console output also goes to a persistent log.
+
+pub mod clones;
+mod command_line;
+mod device_state;
+pub(super) mod events;
+pub mod fencing;
+mod files;
+mod firewall;
+mod hotplug;
+mod migration;
+mod pages;
+mod ports;
+mod probe;
+
+use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use blixard_api::client::Stream;
+use blixard_api::model::{Generation, Name, OnPartition, VmSpec};
+use serde_json::json;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+
+use super::{
+    Activity, Capabilities, Devices, Hypervisor, HypervisorError, Status, VmInstance, boot_failure,
+    log, process, qmp, sandbox, shares, socket,
+};
+use crate::memory::{Capture, Paging};
+pub use blixard_api::config::Accelerator;
+use blixard_api::definition::Hardware;
+pub use command_line::serial;
+pub(super) use command_line::{CLOUD_INIT, nbd_blockdev};
+use command_line::{Machine, StartMode};
+pub use sandbox::{GROUP, USERS};
+
+/// How long QEMU may take to quit before it is killed.
+const END_WAIT_MAX: Duration = Duration::from_secs(10);
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Timeout for a status query, which delays the handling of all other VMs.
+const LOOK_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Interval for checking the firewall rules, which bounds the exposure if they are removed; then the retry delay.
+const WALL_LOOK_EVERY: Duration = Duration::from_secs(5);
+const WALL_RETRY: Duration = Duration::from_secs(60);
+/// Marker file for a VM that keeps running when its node is partitioned.
+pub(super) const RUNS_ON: &str = "runs-on";
+/// Holds the length of the console log at the start of the instance.
+pub(super) const LOG_START: &str = "log-start";
+const LOG_CHUNK_BYTES_MAX: u64 = 1 << 20;
+
+/// Runs the VMs of one node.
+#[derive(Clone, Debug)]
+pub struct Qemu {
+    pub program: String,
+    /// The QEMU version, such as `(7, 2)`.
+    pub version: (u32, u32),
+    pub accelerator: Accelerator,
+    /// Holds one subdirectory per VM.
+    pub machines: PathBuf,
+    /// Holds one console log per VM, across boots.
+    pub logs: PathBuf,
+    /// The NBD socket that serves the disks.
+    pub disks: PathBuf,
+}
+
+impl Qemu {
+    /// Installs the firewall rules and returns whether that succeeded. Call before starting VMs, which run either way.
+    pub async fn wall_off() -> bool {
+        let built = firewall::build().await;
+        if let Err(error) = &built {
+            tracing::warn!(%error, "guests can reach this node's loopback services and the cloud metadata address; run blixardd as root with nftables installed (docs/reference/blixard.md)");
+        }
+        built.is_ok()
+    }
+
+    /// Restores the firewall rules whenever they are removed. Never returns.
+    pub async fn keep_wall() {
+        loop {
+            tokio::time::sleep(WALL_LOOK_EVERY).await;
+            if !firewall::stands().await {
+                tracing::warn!(
+                    "restoring the firewall rules that block guests from this node's loopback; a firewall reload may have removed them"
+                );
+                while !Self::wall_off().await {
+                    tokio::time::sleep(WALL_RETRY).await;
+                }
+            }
+        }
+    }
+
+    /// Connects to a running VM's console. It serves one client at a time; others wait.
+    pub async fn console(
+        &self,
+        name: &Name,
+        generation: Generation,
+    ) -> std::io::Result<UnixStream> {
+        socket::connect(&self.folder(name, generation), "console").await
+    }
+
+    /// The tail of the console log, across all boots on this node.
+    pub fn said(&self, name: &Name, bytes_max: u64) -> std::io::Result<Vec<u8>> {
+        log::end(&self.log(name), bytes_max)
+    }
+
+    /// Connects to a guest port and waits until the guest accepts.
+    pub async fn enter(
+        &self,
+        name: &Name,
+        (generation, port): (Generation, NonZeroU16),
+    ) -> Result<TcpStream, HypervisorError> {
+        ports::enter(&self.folder(name, generation), port).await
+    }
+
+    pub(super) fn log(&self, name: &Name) -> PathBuf {
+        self.logs.join(format!("{name}.log"))
+    }
+
+    /// Rotates the log on a blocking thread: a slow disk must not delay pausing VMs during a partition.
+    pub(super) async fn cut_log(&self, name: &Name) {
+        let log = self.log(name);
+        let cut = tokio::task::spawn_blocking(move || log::cut(&log)).await;
+        if let Err(error) = cut.unwrap_or_else(|ended| Err(std::io::Error::other(ended))) {
+            tracing::warn!(machine = %name, %error, "some console output was lost; check the disk of the data directory");
+        }
+    }
+
+    pub(super) fn folder(&self, name: &Name, generation: Generation) -> PathBuf {
+        self.machines.join(format!("{name}.{generation}"))
+    }
+
+    fn folder_of(&self, machine: &VmInstance) -> PathBuf {
+        self.folder(&machine.name, machine.generation)
+    }
+
+    fn folders(&self) -> std::io::Result<Vec<(Name, Generation, PathBuf)>> {
+        folders(&self.machines)
+    }
+
+    /// Without `events`, this queries every instance.
+    pub(super) async fn list_with(
+        &self,
+        events: Option<&events::Events>,
+    ) -> Result<Vec<VmInstance>, HypervisorError> {
+        let folders = self.folders().map_err(failed(&self.machines))?;
+        for (name, ..) in &folders {
+            if log::is_full(&self.log(name)) {
+                self.cut_log(name).await;
+            }
+        }
+        if let Some(events) = events {
+            events.retain(&folders.iter().map(|it| it.2.as_path()).collect());
+        }
+        // Query concurrently: a guest can stall its QEMU and must not delay other VMs.
+        let queries = folders
+            .into_iter()
+            .map(|(name, generation, directory)| async move {
+                let query = Box::pin(status(&directory));
+                let status = match events {
+                    Some(events) => events.status(&directory, query).await?,
+                    None => query.await?,
+                };
+                Some(VmInstance {
+                    name,
+                    generation,
+                    status,
+                })
+            });
+        let found = futures_util::future::join_all(queries).await;
+        Ok(found.into_iter().flatten().collect())
+    }
+
+    /// Creates the directory of a new instance, and removes those of earlier ones.
+    pub(super) fn prepare(
+        &self,
+        spec: &VmSpec,
+        generation: Generation,
+        devices: &Devices,
+    ) -> Result<PathBuf, HypervisorError> {
+        let folder = self.folder(&spec.name, generation);
+        let leftovers = self.folders().map_err(failed(&self.machines))?;
+        for (_, _, path) in leftovers.iter().filter(|(name, ..)| *name == spec.name) {
+            if process::of(path).map_err(failed(path))?.is_some() {
+                return Err(HypervisorError(format!(
+                    "VM `{}` already exists",
+                    spec.name
+                )));
+            }
+            std::fs::remove_dir_all(path).map_err(failed(path))?;
+        }
+        sandbox::sweep(&self.machines);
+        std::fs::create_dir_all(&folder).map_err(failed(&folder))?;
+        if spec.on_partition == OnPartition::Run {
+            std::fs::write(folder.join(RUNS_ON), "").map_err(failed(&folder))?;
+        }
+        let log_start = std::fs::metadata(self.log(&spec.name)).map_or(0, |it| it.len());
+        std::fs::write(folder.join(LOG_START), log_start.to_string()).map_err(failed(&folder))?;
+        if let Some(drive) = &devices.cloud_init {
+            std::fs::write(folder.join(CLOUD_INIT), drive).map_err(failed(&folder))?;
+        }
+        Ok(folder)
+    }
+
+    async fn begin(
+        &self,
+        spec: &VmSpec,
+        generation: Generation,
+        beginning: StartMode,
+        devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        let folder = self.prepare(spec, generation, devices)?;
+        let servers = shares::serve(&devices.shares, &folder).await?;
+        if let Some(image) = &devices.image {
+            self.map_image(image, &folder).await?;
+        }
+        self.launch(Machine {
+            spec,
+            devices,
+            beginning,
+            accelerator: self.accelerator,
+            user: sandbox::user(generation),
+            version: self.version,
+            folder: &folder,
+            log: &self.log(&spec.name),
+            disks: &self.disks,
+        })
+        .await?;
+        servers.keep_running();
+        std::fs::remove_file(folder.join(super::pages::RAM_FILE)).ok();
+        let held = process::of(&folder).and_then(|pid| {
+            pid.map_or(Ok(()), |pid| {
+                sandbox::hold(pid, &folder, spec.resources(), self.accelerator)
+            })
+        });
+        if let Err(error) = held {
+            tracing::warn!(machine = %spec.name, %error, "cgroups are unavailable, so the VM runs without resource limits");
+        }
+        Ok(())
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "QEMU itself")]
+    async fn launch(&self, machine: Machine<'_>) -> Result<(), HypervisorError> {
+        let mut command = std::process::Command::new(&self.program);
+        // Socket paths are relative, because absolute paths may exceed the kernel's limit.
+        command.current_dir(machine.folder);
+        command.args(machine.arguments());
+        let (program, is_mapped) = (self.program.clone(), machine.devices.image.is_some());
+        // QEMU daemonizes once it is initialized, or exits with an error message.
+        let started = tokio::task::spawn_blocking(move || match is_mapped {
+            true => pages::without_huge_pages(|| command.output()),
+            false => command.output(),
+        })
+        .await;
+        let started = started.map_err(|error| HypervisorError(error.to_string()))?;
+        let said = started.map_err(|error| {
+            HypervisorError(format!(
+                "cannot run `{program}`: {error}; install QEMU on this node"
+            ))
+        })?;
+        match said.status.success() {
+            true => Ok(()),
+            false => Err(HypervisorError(
+                String::from_utf8_lossy(&said.stderr).trim().to_owned(),
+            )),
+        }
+    }
+}
+
+impl Hypervisor for Qemu {
+    async fn list(&self) -> Result<Vec<VmInstance>, HypervisorError> {
+        self.list_with(None).await
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
+            cpus_max: command_line::CPUS_MAX,
+        }
+    }
+
+    async fn lacks(&self, spec: &VmSpec) -> Result<Option<String>, HypervisorError> {
+        for path in [&spec.kernel, &spec.initrd].into_iter().flatten() {
+            if let Some(why) = files::look(path).await? {
+                return Ok(Some(format!("{}: {why}", path.display())));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn start(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
+        self.start_with(spec, generation, &Devices::default()).await
+    }
+
+    async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
+        self.receive_with(spec, generation, &Devices::default())
+            .await
+    }
+
+    fn default_hardware(&self) -> Hardware {
+        command_line::default_hardware(self.version, self.accelerator)
+    }
+
+    async fn start_with(
+        &self,
+        spec: &VmSpec,
+        generation: Generation,
+        devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        self.begin(spec, generation, StartMode::Boot, devices).await
+    }
+
+    async fn receive_with(
+        &self,
+        spec: &VmSpec,
+        generation: Generation,
+        devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        self.begin(spec, generation, StartMode::Incoming, devices)
+            .await
+    }
+
+    async fn connect_agent(&self, name: &Name, generation: Generation) -> std::io::Result<Stream> {
+        Ok(self.gate_agent(
+            name,
+            socket::connect(&self.folder(name, generation), "agent").await?,
+        ))
+    }
+
+    async fn console_log_from(
+        &self,
+        name: &Name,
+        generation: Generation,
+        offset: Option<u64>,
+    ) -> std::io::Result<(Vec<u8>, u64)> {
+        let (log, start) = (
+            self.log(name),
+            self.folder(name, generation).join(LOG_START),
+        );
+        tokio::task::spawn_blocking(move || {
+            let offset = offset.or_else(|| std::fs::read_to_string(start).ok()?.parse().ok());
+            log::since(
+                &log,
+                offset.ok_or(std::io::ErrorKind::NotFound)?,
+                LOG_CHUNK_BYTES_MAX,
+            )
+        })
+        .await?
+    }
+
+    async fn send<L>(
+        &self,
+        machine: &VmInstance,
+        line: L,
+        downtime_max: Duration,
+    ) -> Result<(), HypervisorError>
+    where
+        L: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        self.send_over(machine, line, downtime_max).await
+    }
+
+    async fn finish_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        self.finish(machine).await
+    }
+
+    async fn recall(
+        &self,
+        machine: &VmInstance,
+        memory: impl AsyncRead + Unpin + Send,
+    ) -> Result<(), HypervisorError> {
+        self.take_memory(machine, memory).await
+    }
+
+    async fn give_up_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        self.resume(machine).await
+    }
+
+    async fn power_down(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        let folder = self.folder_of(machine);
+        qmp::tell(&folder, "system_powerdown", json!({}))
+            .await
+            .map(drop)
+    }
+
+    async fn end(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        let folder = self.folder_of(machine);
+        let quits = qmp::tell(&folder, "quit", json!({}));
+        // Kill an unresponsive QEMU immediately. It may also have exited already.
+        let is_deaf = tokio::time::timeout(LOOK_WAIT_MAX, quits).await.is_err();
+        let began = tokio::time::Instant::now();
+        // Wait for the process: QEMU closes its socket long before it releases its disks.
+        while let Some(pid) = process::of(&folder).map_err(failed(&folder))? {
+            if is_deaf || began.elapsed() > END_WAIT_MAX {
+                process::kill(pid);
+                super::pages::unmap(&folder);
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        std::fs::remove_dir_all(&folder).map_err(failed(&folder))?;
+        sandbox::sweep(&self.machines);
+        Ok(())
+    }
+
+    fn remembered(&self) -> std::collections::BTreeSet<Name> {
+        let logs = std::fs::read_dir(&self.logs)
+            .into_iter()
+            .flatten()
+            .flatten();
+        let logs =
+            logs.filter_map(|it| it.file_name().to_str()?.split_once(".log")?.0.parse().ok());
+        self.folders()
+            .into_iter()
+            .flatten()
+            .map(|it| it.0)
+            .chain(logs)
+            .collect()
+    }
+
+    async fn forget(&self, name: &Name) -> Result<(), HypervisorError> {
+        // Remove the directories of instances that exited on their own.
+        let leftovers = self.folders().map_err(failed(&self.machines))?;
+        for (_, _, path) in leftovers.iter().filter(|(it, ..)| it == name) {
+            if process::of(path).map_err(failed(path))?.is_none() {
+                std::fs::remove_dir_all(path).map_err(failed(path))?;
+            }
+        }
+        sandbox::sweep(&self.machines);
+        let log = self.log(name);
+        log::delete(&log).map_err(failed(&log))
+    }
+
+    async fn pause(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        let folder = self.folder_of(machine);
+        fencing::take_over(&folder);
+        qmp::tell(&folder, "stop", json!({})).await.map(drop)
+    }
+
+    async fn connect_console(
+        &self,
+        name: &Name,
+        generation: Generation,
+    ) -> std::io::Result<Stream> {
+        Ok(Box::new(self.console(name, generation).await?))
+    }
+
+    async fn console_log(&self, name: &Name, bytes_max: u64) -> std::io::Result<Vec<u8>> {
+        let (qemu, name) = (self.clone(), name.clone());
+        tokio::task::spawn_blocking(move || qemu.said(&name, bytes_max)).await?
+    }
+
+    async fn connect_port(
+        &self,
+        name: &Name,
+        generation: Generation,
+        port: NonZeroU16,
+    ) -> std::io::Result<Stream> {
+        let stream = self.enter(name, (generation, port)).await;
+        Ok(Box::new(stream.map_err(std::io::Error::other)?))
+    }
+
+    async fn connect_migration(
+        &self,
+        name: &Name,
+        generation: Generation,
+    ) -> std::io::Result<Stream> {
+        let directory = self.folder(name, generation);
+        Ok(Box::new(socket::connect(&directory, "incoming").await?))
+    }
+
+    async fn forward_port(
+        &self,
+        name: &Name,
+        generation: Generation,
+        port: NonZeroU16,
+    ) -> std::io::Result<Stream> {
+        let stream = ports::try_connect(&self.folder(name, generation), port).await;
+        Ok(Box::new(stream.map_err(std::io::Error::other)?))
+    }
+
+    async fn forward_udp_port(
+        &self,
+        name: &Name,
+        generation: Generation,
+        port: NonZeroU16,
+    ) -> std::io::Result<u16> {
+        ports::forward_udp(&self.folder(name, generation), port)
+            .await
+            .map_err(std::io::Error::other)
+    }
+
+    async fn change_disks(
+        &self,
+        instance: &VmInstance,
+        spec: &VmSpec,
+        devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        hotplug::change_disks(&self.folder_of(instance), &self.disks, spec, devices).await
+    }
+
+    fn paging(&self, instance: &VmInstance) -> std::io::Result<Paging> {
+        self.find_paging(instance)
+    }
+
+    async fn capture(&self, instance: &VmInstance) -> Result<Capture, HypervisorError> {
+        self.capture_pages(instance).await
+    }
+
+    fn guest_failure(&self, machine: &VmInstance) -> Option<String> {
+        boot_failure::find(&self.folder_of(machine), &self.log(&machine.name))
+    }
+
+    async fn activity(&self, machine: &VmInstance) -> Result<Activity, HypervisorError> {
+        let folder = self.folder_of(machine);
+        let status = qmp::tell(&folder, "query-status", json!({})).await?;
+        if status["status"] != "running" {
+            return Err(HypervisorError("the VM is not running".to_owned()));
+        }
+        let said = qmp::tell(&folder, "query-blockstats", json!({})).await?;
+        let disks = said.as_array().into_iter().flatten();
+        let written = disks.filter_map(|disk| disk["stats"]["wr_bytes"].as_u64());
+        let gone = || HypervisorError("QEMU has exited".to_owned());
+        Ok(Activity {
+            busy: process::of(&folder)
+                .map_err(failed(&folder))?
+                .and_then(process::busy)
+                .ok_or_else(gone)?,
+            written_bytes: written.sum(),
+            connections: ports::connections(&folder).await?,
+            is_kept_awake: is_kept_awake(&folder).await?,
+        })
+    }
+
+    async fn resume(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        let folder = self.folder_of(machine);
+        fencing::take_over(&folder);
+        // An abandoned migration may have paused the VM.
+        qmp::tell(&folder, "migrate_cancel", json!({})).await?;
+        // A guest can enter ACPI S3 even though it is disabled. The command fails harmlessly if the guest is awake.
+        qmp::tell(&folder, "system_wakeup", json!({})).await.ok();
+        qmp::tell(&folder, "cont", json!({})).await?;
+        // Bridges learn the guest's location from this. It may have been suspended on another node.
+        let schedule = json!({"initial": 50, "max": 550, "rounds": 5, "step": 100});
+        qmp::tell(&folder, "announce-self", schedule).await.ok();
+        Ok(())
+    }
+}
+
+/// Returns `None` if the process has exited and left its directory behind.
+async fn status(folder: &Path) -> Option<Status> {
+    let said = qmp::tell(folder, "query-status", json!({}));
+    let said = tokio::time::timeout(LOOK_WAIT_MAX, said).await;
+    let Ok(Ok(said)) = said else {
+        // If the check fails, assume that the process is alive.
+        let is_gone = matches!(process::of(folder), Ok(None));
+        return (!is_gone).then_some(Status::Silent);
+    };
+    Some(match said["status"].as_str() {
+        Some("running") => Status::Runs,
+        Some("shutdown") => Status::Off,
+        Some("inmigrate") => Status::Incoming,
+        // QEMU cannot resume from this state.
+        Some("internal-error") => Status::Broken,
+        _ => Status::Paused,
+    })
+}
+
+/// Whether a guest process has the keep-awake port open.
+async fn is_kept_awake(folder: &Path) -> Result<bool, HypervisorError> {
+    let said = qmp::tell(folder, "query-chardev", json!({})).await?;
+    let mut ports = said.as_array().into_iter().flatten();
+    let port = ports.find(|it| it["label"] == command_line::AWAKE);
+    Ok(port.is_some_and(|it| it["frontend-open"] == true))
+}
+
+pub(super) fn folders(machines: &Path) -> std::io::Result<Vec<(Name, Generation, PathBuf)>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(machines)? {
+        let path = entry?.path();
+        let name = path.file_name().and_then(|it| it.to_str());
+        let parts = name.and_then(|it| it.split_once('.'));
+        let parts = parts.and_then(|(name, generation)| {
+            let generation = generation.parse().ok().map(Generation);
+            Some((name.parse().ok()?, generation?))
+        });
+        if let Some((name, generation)) = parts {
+            found.push((name, generation, path));
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// Detects the QEMU version, assuming an old one on failure. A program that cannot run is reported at VM start.
+#[expect(clippy::disallowed_methods, reason = "QEMU itself")]
+pub fn version(program: &str) -> (u32, u32) {
+    let said = std::process::Command::new(program)
+        .arg("--version")
+        .output();
+    let said = said.map(|it| String::from_utf8_lossy(&it.stdout).into_owned());
+    command_line::version(&said.unwrap_or_default()).unwrap_or_default()
+}
+
+fn failed(path: &Path) -> impl Fn(std::io::Error) -> HypervisorError {
+    move |error| HypervisorError(format!("{}: {error}", path.display()))
+}

@@ -1,0 +1,377 @@
+//! Builds the QEMU command line. Pure.
+
+use std::path::Path;
+
+use blixard_api::config::Accelerator;
+use blixard_api::model::{Name, VmSpec};
+use serde_json::json;
+
+use super::hotplug::{BRIDGE, Disk};
+use super::pages::RAM_BLOCK;
+use super::{process, sandbox};
+use crate::pages::RAM_FILE;
+use crate::{Devices, Interface};
+use blixard_api::definition::{Firmware, Hardware};
+
+/// The file of the cloud-init drive in a VM's directory, and the drive's serial number.
+pub(crate) const CLOUD_INIT: &str = "cidata";
+
+/// How long disk requests wait for the NBD server to return.
+const RECONNECT_SECONDS: u32 = 3600;
+
+/// First QEMU version with `-run-with user=`. QEMU 10 removes `-runas`.
+const RUN_WITH: (u32, u32) = (9, 1);
+/// First QEMU version that supports the pinned machine type.
+const MACHINE_FROM: (u32, u32) = (7, 2);
+/// QEMU removes a machine type six years after its release, so this version needs a newer one.
+const MACHINE_UNTIL: (u32, u32) = (13, 0);
+/// Length of a virtio disk serial, and of the hash that distinguishes names with a common prefix.
+const SERIAL_CHARS: usize = 20;
+const SERIAL_HASH_CHARS: usize = 8;
+
+/// The limit of `q35` without interrupt remapping.
+pub(super) const CPUS_MAX: u32 = 255;
+
+/// A dummy virtio-serial port. A guest is not idle while it has this port open.
+pub(super) const AWAKE: &str = "awake";
+
+/// ACPI S3 is disabled: nothing would wake a guest that suspends itself, and it would ignore the power button.
+const ALWAYS: [&str; 5] = [
+    "-nodefaults",
+    "-no-user-config",
+    "-daemonize",
+    "-global",
+    "ICH9-LPC.disable_s3=1",
+];
+
+/// The `-accel` value and the best `-cpu` model for it.
+fn accel_and_cpu(accelerator: Accelerator) -> (&'static str, &'static str) {
+    match accelerator {
+        Accelerator::Kvm => ("kvm", "host"),
+        Accelerator::Tcg => ("tcg,thread=multi", "max"),
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StartMode {
+    Boot,
+    /// Wait for an incoming memory stream.
+    Incoming,
+}
+
+pub(super) struct Machine<'a> {
+    pub(super) spec: &'a VmSpec,
+    pub(super) devices: &'a Devices,
+    pub(super) beginning: StartMode,
+    pub(super) accelerator: Accelerator,
+    /// The UID that QEMU switches to before the guest starts. `None` keeps the daemon's user.
+    pub(super) user: Option<u32>,
+    pub(super) version: (u32, u32),
+    /// QEMU's working directory, which holds its sockets.
+    pub(super) folder: &'a Path,
+    pub(super) log: &'a Path,
+    pub(super) disks: &'a Path,
+}
+
+impl Machine<'_> {
+    pub(super) fn arguments(&self) -> Vec<String> {
+        let spec = self.spec;
+        let mut arguments = ALWAYS.map(str::to_owned).to_vec();
+        let mut add = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
+        add("-name", format!("guest={}", spec.name));
+        add("-display", "none".to_owned());
+        // Seccomp keeps an escaped guest from mounting or loading a kernel. Stricter settings break `-daemonize`.
+        let sandbox = "on,obsolete=deny,resourcecontrol=deny";
+        add("-sandbox", sandbox.to_owned());
+        if let Some(user) = self.user {
+            let (option, value) = run_as(self.version, user);
+            add(option, value);
+        }
+        let hardware = self.devices.hardware.clone();
+        let hardware = hardware.unwrap_or_else(|| default_hardware(self.version, self.accelerator));
+        add("-machine", hardware.machine_type);
+        add("-accel", accel_and_cpu(self.accelerator).0.to_owned());
+        add("-cpu", hardware.cpu_model);
+        if let Some(firmware) = &self.devices.uefi_firmware {
+            add("-bios", firmware.display().to_string());
+        }
+        add("-smp", spec.cpus.to_string());
+        self.add_memory(&mut add);
+        if self.beginning == StartMode::Incoming {
+            add("-incoming", "unix:incoming".to_owned());
+        }
+        // Distinguishes a guest power-off from a crash.
+        add("-action", "shutdown=pause".to_owned());
+        if let Some(kernel) = &spec.kernel {
+            add("-kernel", kernel.display().to_string());
+            add("-append", spec.command_line.clone());
+        } else {
+            // The firmware and the boot loader then print to the serial console.
+            add("-machine", "graphics=off".to_owned());
+        }
+        if let Some(initrd) = &spec.initrd {
+            add("-initrd", initrd.display().to_string());
+        }
+        let pid = self.folder.join(process::FILE);
+        add("-pidfile", pid.display().to_string());
+        add("-qmp", "unix:qmp,server=on,wait=off".to_owned());
+        // The guard needs its own monitor: each serves one client, and a hung blixardd keeps its connection.
+        add("-qmp", "unix:guard,server=on,wait=off".to_owned());
+        add("-qmp", "unix:events,server=on,wait=off".to_owned());
+        let log = escaped(self.log);
+        add(
+            "-chardev",
+            format!("socket,id=console,path=console,server=on,wait=off,logfile={log},logappend=on"),
+        );
+        add("-serial", "chardev:console".to_owned());
+        self.add_devices(&mut add);
+        self.add_shares(add);
+        // Start paused, because a memory image's device state would resume the guest immediately.
+        arguments.extend(self.devices.image.as_ref().map(|_| "-S".to_owned()));
+        arguments
+    }
+
+    fn add_memory(&self, mut add: impl FnMut(&str, String)) {
+        // QEMU 7.2 with TCG loses some guest writes during migration if the memory size is a multiple of 256 KiB.
+        let odd = match self.accelerator {
+            Accelerator::Tcg if self.devices.shares.is_empty() => 8,
+            _ => 0,
+        };
+        add("-m", format!("{}K", self.spec.memory_mb * 1024 + odd));
+        if let Some(image) = &self.devices.image {
+            add(
+                "-object",
+                format!(
+                    "memory-backend-file,id={RAM_BLOCK},size={},mem-path={RAM_FILE},share=off,merge=off,x-use-canonical-path-for-ramblock-id=off",
+                    image.bytes
+                ),
+            );
+            add("-machine", format!("memory-backend={RAM_BLOCK}"));
+        }
+        // A reported page of a mapped image gets its old content back, so a guest that relies on zeroed free pages must not
+        // report any. The fixed address leaves the other devices where they were.
+        if self.devices.has_balloon {
+            add(
+                "-device",
+                "virtio-balloon-pci,addr=0x1e.0,free-page-reporting=on,page-poison=off".to_owned(),
+            );
+        }
+    }
+
+    fn add_shares(&self, mut add: impl FnMut(&str, String)) {
+        if !self.devices.shares.is_empty() {
+            add(
+                "-object",
+                format!(
+                    "memory-backend-memfd,id=ram,size={}M,share=on",
+                    self.spec.memory_mb
+                ),
+            );
+            add("-machine", "memory-backend=ram".to_owned());
+        }
+        for tag in (0..self.devices.shares.len()).map(super::shares::tag) {
+            add("-chardev", format!("socket,id={tag},path={tag}.sock"));
+            add(
+                "-device",
+                format!("vhost-user-fs-pci,chardev={tag},tag={tag}"),
+            );
+        }
+    }
+
+    /// The order determines the PCI addresses, which must stay the same for a running or suspended guest.
+    fn add_devices(&self, mut add: impl FnMut(&str, String)) {
+        let spec = self.spec;
+        add("-device", "virtio-rng-pci".to_owned());
+        let (backend, options) = match &self.devices.interface {
+            Some(Interface { tap, mac, mtu }) => (
+                format!("tap,id=network,ifname={tap},script=no,downscript=no"),
+                format!(",mac={mac},host_mtu={mtu}"),
+            ),
+            None => (self.network(), String::new()),
+        };
+        add("-netdev", backend);
+        add(
+            "-device",
+            format!("virtio-net-pci,netdev=network,romfile={options}"),
+        );
+        if self.devices.slots.is_some() {
+            add(
+                "-device",
+                format!(
+                    "pci-bridge,id={BRIDGE},chassis_nr=1,addr=0x1d.0,shpc=off,io-reserve=4K,mem-reserve=2M,pref64-reserve=2M"
+                ),
+            );
+        }
+        for disk in Disk::all(self.disks, spec, self.devices) {
+            add("-blockdev", disk.source(false).to_string());
+            add("-blockdev", disk.node(false).to_string());
+            let options = disk
+                .device()
+                .into_iter()
+                .map(|(key, value)| format!(",{key}={value}"));
+            add(
+                "-device",
+                format!("virtio-blk-pci{}", options.collect::<String>()),
+            );
+        }
+        // Add these last: guests name their network interface after its PCI slot.
+        add("-chardev", format!("null,id={AWAKE}"));
+        let awake = format!("virtserialport,chardev={AWAKE},name=blixard.awake");
+        for device in ["virtio-serial-pci", &awake] {
+            add("-device", device.to_owned());
+        }
+        if self.devices.hardware.is_some() {
+            add(
+                "-chardev",
+                "socket,id=agent,path=agent,server=on,wait=off".to_owned(),
+            );
+            add(
+                "-device",
+                format!(
+                    "virtserialport,chardev=agent,name={}",
+                    blixard_guest::protocol::PORT
+                ),
+            );
+        }
+        if self.devices.cloud_init.is_some() {
+            add(
+                "-blockdev",
+                format!("driver=file,node-name=seed,filename={CLOUD_INIT},read-only=on"),
+            );
+            // Linux names the disks of the root bus first, so this one follows the others onto the bridge to stay last.
+            let slots = self.devices.slots.as_deref().unwrap_or_default();
+            let slot = slots
+                .get(self.spec.disks.len().saturating_sub(1))
+                .map(|it| format!(",bus={BRIDGE},addr={it:#x}"));
+            add(
+                "-device",
+                format!(
+                    "virtio-blk-pci,drive=seed,serial={CLOUD_INIT}{}",
+                    slot.unwrap_or_default()
+                ),
+            );
+        }
+    }
+
+    fn network(&self) -> String {
+        // QEMU picks a free host port, which `ports.rs` looks up.
+        let ways = self.spec.ports.iter();
+        let ways = ways.map(|port| format!(",hostfwd=tcp:127.0.0.1:0-:{}", port.to));
+        format!("user,id=network{}", ways.collect::<String>())
+    }
+}
+
+/// Passes the guest's flushes and discards through to the export.
+pub(crate) fn nbd_blockdev(socket: &Path, export: &str) -> serde_json::Value {
+    json!({
+        "driver": "nbd",
+        "export": export,
+        "server": {"type": "unix", "path": socket},
+        "reconnect-delay": RECONNECT_SECONDS,
+        "cache": {"direct": true, "no-flush": false},
+        "discard": "unmap",
+    })
+}
+
+pub(super) fn run_as(version: (u32, u32), user: u32) -> (&'static str, String) {
+    match version >= RUN_WITH {
+        true => ("-run-with", format!("user={user}:{}", sandbox::GROUP)),
+        false => ("-runas", format!("{user}:{}", sandbox::GROUP)),
+    }
+}
+
+pub(super) fn default_hardware(version: (u32, u32), accelerator: Accelerator) -> Hardware {
+    Hardware {
+        machine_type: machine(version),
+        cpu_model: accel_and_cpu(accelerator).1.to_owned(),
+        firmware: Firmware::Bios,
+        has_cloud_init_drive: false,
+    }
+}
+
+/// `QEMU emulator version 7.2.22 (Debian …)`
+pub(super) fn version(said: &str) -> Option<(u32, u32)> {
+    let (_, version) = said.split_once("version ")?;
+    let mut numbers = version.split(|it: char| !it.is_ascii_digit());
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}
+
+/// QEMU's options end at a comma, unless it is doubled.
+pub(super) fn escaped(path: &Path) -> String {
+    path.display().to_string().replace(',', ",,")
+}
+
+/// Pins the machine type: `q35` changes with each QEMU version and then cannot load memory from older versions.
+pub(super) fn machine(version: (u32, u32)) -> String {
+    match version.min(if version < MACHINE_UNTIL {
+        MACHINE_FROM
+    } else {
+        MACHINE_UNTIL
+    }) {
+        // The version is unknown.
+        (0, _) => "q35".to_owned(),
+        (major, minor) => format!("pc-q35-{major}.{minor}"),
+    }
+}
+
+/// The disk's serial (`/dev/disk/by-id`): its name, truncated to virtio's 20 characters. Names that collide within a
+/// VM, as a fork's disks do, get a hash suffix.
+pub fn serial(spec: &VmSpec, disk: &Name) -> String {
+    let short = |name: &Name| name.local().chars().take(SERIAL_CHARS).collect::<String>();
+    let alike = spec
+        .disks
+        .iter()
+        .filter(|it| short(&it.name) == short(disk));
+    if alike.count() < 2 {
+        return short(disk);
+    }
+    let hash = blake3::hash(disk.local().as_bytes()).to_hex();
+    let (hash, name) = (&hash[..SERIAL_HASH_CHARS], disk.local());
+    format!("{}-{hash}", &name[..SERIAL_CHARS - 1 - SERIAL_HASH_CHARS])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_is_what_its_spec_says() {
+        let spec: VmSpec = serde_json::from_value(json!({
+            "name": "web", "cpus": 2, "memory_mb": 256, "kernel": "/k", "initrd": "/i",
+            "disks": [{"name": "web"}, {"name": "a-disk-whose-name-is-long"}],
+        }))
+        .expect("a machine");
+        let machine = Machine {
+            spec: &spec,
+            devices: &Devices::default(),
+            beginning: StartMode::Boot,
+            accelerator: Accelerator::Kvm,
+            user: Some(7),
+            version: version("QEMU emulator version 7.2.22 (Debian 1)").expect("a version"),
+            folder: Path::new("/m/web.1"),
+            log: Path::new("/l/web,1.log"),
+            disks: Path::new("/d/nbd.sock"),
+        };
+        let arguments = machine.arguments();
+        let says = |name: &str, value: &str| {
+            let pair = arguments.windows(2);
+            pair.into_iter().any(|it| it[0] == name && it[1] == value)
+        };
+        assert!(says("-m", "262144K") && says("-smp", "2") && says("-kernel", "/k"));
+        assert!(says("-append", "console=ttyS0"));
+        assert!(says("-runas", "7:1879048192"));
+        let log = "logfile=/l/web,,1.log,";
+        assert!(arguments.iter().any(|it| it.contains(log)));
+        let disks = arguments
+            .iter()
+            .filter(|it| it.contains("\"driver\":\"nbd\""));
+        let disks: Vec<serde_json::Value> = disks
+            .map(|it| serde_json::from_str(it).expect("a document"))
+            .collect();
+        assert_eq!(disks.len(), 2);
+        assert_eq!(disks[0]["export"], "web");
+        assert_eq!(disks[0]["cache"]["no-flush"], false);
+        let serial = "serial=a-disk-whose-name-is,";
+        assert!(arguments.iter().any(|it| it.contains(serial)));
+    }
+}

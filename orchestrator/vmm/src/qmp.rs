@@ -1,0 +1,177 @@
+//! A QEMU Machine Protocol (QMP) client: line-delimited JSON over a Unix socket.
+
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+
+use super::socket;
+use crate::HypervisorError;
+
+/// QEMU answers at once, unless it hangs.
+const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// An overloaded host can stall a hypervisor, which must not fail the saving or loading of its memory.
+pub const STALL_MAX: Duration = Duration::from_secs(120);
+const LINE_BYTES_MAX: u64 = 16 << 20;
+
+/// Sends one command over a new connection.
+pub(super) async fn tell(
+    folder: &Path,
+    command: &str,
+    arguments: Value,
+) -> Result<Value, HypervisorError> {
+    exchange(folder, "qmp", None, command, arguments).await
+}
+
+/// Sends a command over the guard's own monitor socket.
+pub(super) async fn as_guard(folder: &Path, command: &str) -> Result<Value, HypervisorError> {
+    exchange(folder, "guard", None, command, json!({})).await
+}
+
+/// Like [`tell`], but first passes a named file descriptor. QEMU runs as another user and cannot open our sockets.
+pub(super) async fn tell_with(
+    folder: &Path,
+    given: Given<'_>,
+    command: &str,
+    arguments: Value,
+) -> Result<Value, HypervisorError> {
+    exchange(folder, "qmp", given, command, arguments).await
+}
+
+/// Sends a command that opens a file. `arguments` gets the path under which QEMU finds it.
+pub(super) async fn with_file(
+    directory: &Path,
+    file: BorrowedFd<'_>,
+    command: &str,
+    arguments: impl FnOnce(String) -> Value,
+) -> Result<Value, HypervisorError> {
+    let exchange = async {
+        let mut lines = BufReader::new(connect(directory, "qmp").await?);
+        say(&mut lines, "qmp_capabilities", json!({})).await?;
+        let set = add_fd(&mut lines, file).await?["fdset-id"].take();
+        let response = say(&mut lines, command, arguments(format!("/dev/fdset/{set}"))).await;
+        say(&mut lines, "remove-fd", json!({"fdset-id": set}))
+            .await
+            .ok();
+        response
+    };
+    let response = tokio::time::timeout(STALL_MAX, exchange).await;
+    response
+        .unwrap_or_else(|late| Err(late.into()))
+        .map_err(|error| HypervisorError(format!("{command}: {error}")))
+}
+
+/// Sends one command over a connection that has not been used yet.
+pub(super) async fn send(stream: UnixStream, command: &str) -> io::Result<Value> {
+    let mut lines = BufReader::new(stream);
+    say(&mut lines, "qmp_capabilities", json!({})).await?;
+    say(&mut lines, command, json!({})).await
+}
+
+type Given<'a> = Option<(&'a str, BorrowedFd<'a>)>;
+
+async fn exchange(
+    folder: &Path,
+    way: &str,
+    given: Given<'_>,
+    command: &str,
+    arguments: Value,
+) -> Result<Value, HypervisorError> {
+    let is_patient = way == "qmp"
+        && (matches!(
+            command,
+            "stop" | "query-migrate" | "human-monitor-command" | "migrate"
+        ) || command.starts_with("migrate-")
+            || command.starts_with("qom-")
+            || given.is_some());
+    let exchange = async {
+        let mut lines = BufReader::new(connect(folder, way).await?);
+        hear(&mut lines).await?;
+        say(&mut lines, "qmp_capabilities", json!({})).await?;
+        if let Some((name, socket)) = given {
+            give(&mut lines, name, socket).await?;
+        }
+        say(&mut lines, command, arguments).await
+    };
+    let said = tokio::time::timeout(
+        if is_patient {
+            STALL_MAX
+        } else {
+            ANSWER_WAIT_MAX
+        },
+        exchange,
+    )
+    .await;
+    let said =
+        said.map_err(|_late| HypervisorError(format!("{command}: QEMU is not responding")))?;
+    said.map_err(|error| HypervisorError(format!("{command}: {error}")))
+}
+
+/// Waits for as long as the socket's backlog is full. The caller sets a timeout.
+async fn connect(directory: &Path, name: &str) -> io::Result<UnixStream> {
+    loop {
+        match socket::connect(directory, name).await {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+                ) => {}
+            connected => return connected,
+        }
+    }
+}
+
+pub(super) async fn give(
+    lines: &mut BufReader<UnixStream>,
+    name: &str,
+    file: BorrowedFd<'_>,
+) -> io::Result<Value> {
+    let command = json!({"execute": "getfd", "arguments": {"fdname": name}});
+    socket::give(lines.get_ref(), format!("{command}\n").as_bytes(), file).await?;
+    answer(lines).await
+}
+
+/// The response has `fdset-id`.
+async fn add_fd(lines: &mut BufReader<UnixStream>, file: BorrowedFd<'_>) -> io::Result<Value> {
+    socket::give(lines.get_ref(), b"{\"execute\": \"add-fd\"}\n", file).await?;
+    answer(lines).await
+}
+
+pub(super) async fn say(
+    lines: &mut BufReader<UnixStream>,
+    command: &str,
+    arguments: Value,
+) -> io::Result<Value> {
+    let document = json!({"execute": command, "arguments": arguments});
+    lines.write_all(format!("{document}\n").as_bytes()).await?;
+    answer(lines).await
+}
+
+async fn answer(lines: &mut BufReader<UnixStream>) -> io::Result<Value> {
+    loop {
+        let mut said = hear(lines).await?;
+        if let Some(why) = said["error"]["desc"].as_str() {
+            return Err(io::Error::other(why.to_owned()));
+        }
+        // Skip asynchronous events.
+        if said.get("return").is_some() {
+            return Ok(said["return"].take());
+        }
+    }
+}
+
+async fn hear(lines: &mut BufReader<UnixStream>) -> io::Result<Value> {
+    let mut line = String::new();
+    if tokio::io::AsyncReadExt::take(lines, LINE_BYTES_MAX)
+        .read_line(&mut line)
+        .await?
+        == 0
+    {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(serde_json::from_str(&line)?)
+}
