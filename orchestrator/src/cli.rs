@@ -138,7 +138,11 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         }
         None => None,
     };
-    let runtime = tokio::runtime::Runtime::new()?;
+    // An unoptimized build needs more than the default stack for its deepest requests.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_stack_size(8 << 20)
+        .build()?;
     let running = daemon::run_with_cache(config, cache, invitation, |socket| {
         eprintln!(
             "This node is ready. Connect with `blixard --socket {}`.",

@@ -70,11 +70,12 @@ pub mod service {
 
 pub mod state {
     pub use orchestrator_state::{
-        Access, CephAccess, CephChange, Command, Define, DeploymentChange, Done, Event, Found,
-        FunctionChange, FunctionHost, GrantChange, Guest, GuestReport, ImageChange, KeyChange,
-        Kind, Memory, Move, Moving, Network, NetworkChange, Node, OperationsChange, Outcome, Phase,
-        Placement, Refused, Request, ResourceError, RolloutStep, RotationPhase, RouteChange,
-        SCHEMA, State, TenancyChange, Vm, VolumeChange, VolumeOutcome, Wanted,
+        Access, AutomationChange as OperationsChange, CephAccess, CephChange, Command, Define,
+        DeploymentChange, Done, Event, Found, FunctionChange, FunctionHost, GrantChange, Guest,
+        GuestReport, ImageChange, KeyChange, Kind, Memory, Move, Moving, Network, NetworkChange,
+        Node, Outcome, Phase, Placement, Refused, Request, ResourceError, RolloutStep,
+        RotationPhase, RouteChange, SCHEMA, State, TenancyChange, Vm, VolumeChange, VolumeOutcome,
+        Wanted,
     };
 }
 

@@ -34,7 +34,7 @@ use orchestrator_cluster::tls::Tls;
 use orchestrator_node::agent::guard;
 use orchestrator_node::agent::guard::lease;
 use orchestrator_node::agent::guard::process::Guard;
-use orchestrator_node::agent::{Agent, cache_report, conditions, idle};
+use orchestrator_node::agent::{cache_report, conditions, idle};
 use orchestrator_node::storage::{
     GlideFs, LEFT_MARKER, ManagedError, ManagedGlideFs, Storage as _,
 };
@@ -42,7 +42,7 @@ use orchestrator_server as server;
 use orchestrator_server::ports;
 use orchestrator_service::Node;
 use orchestrator_service::leader::lead;
-use orchestrator_state::{Command, SCHEMA};
+use orchestrator_state::{NodeChange, SCHEMA};
 use orchestrator_vmm::drivers;
 use orchestrator_vmm::drivers::NodeFencing;
 use orchestrator_vmm::qemu;
@@ -291,7 +291,7 @@ async fn settle_in(
             () = Box::pin(node.keep_rebuilding_functions()) => {}
             () = Box::pin(node.keep_pruning_closures()) => {}
             () = Box::pin(node.answer_restores()) => {}
-            () = Box::pin(node.keep_disks_attached()) => {}
+
             () = Box::pin(server::udp::serve(node)) => {}
             () = lead(cluster) => {}
         }
@@ -334,25 +334,13 @@ async fn listen_for_clients(
 
 /// Runs this node's VMs, and looks after its disks. Never returns.
 async fn run_agent(config: &Config, data: &Path, node: &Node) {
-    let agent = Agent {
-        cluster: node.cluster.clone(),
-        hypervisor: node.hypervisor.clone(),
-        disks: node.disks.clone(),
-        salvage_dir: data.join("salvage"),
-        salvaging: tokio::sync::Semaphore::new(1),
-        guests: node.guests.clone(),
-        holds: node.holds.clone(),
-        images_dir: node.images_dir.clone(),
-        fetching: tokio::sync::Semaphore::new(1),
-        overlay: node.overlay.clone(),
-        uefi_firmware: config.uefi_firmware.clone(),
-        nix: node.nix.clone(),
-    };
+    let agent = assembly::agent(node);
     let managed = config.glidefs.api.is_none().then_some(&*node.disks);
     tokio::join!(
         Box::pin(agent.keep_sweeping(data, managed)),
         Box::pin(agent.run()),
         Box::pin(agent.keep_salvaging()),
+        agent.keep_disks_attached(),
         Box::pin(cache_report::run(&node.cluster, &node.disks)),
         Box::pin(conditions::run(&node.cluster, &node.disks, data)),
     );
@@ -409,7 +397,7 @@ async fn join(
     {
         drop(has_lease.wait_for(|it| *it).await);
     }
-    let join = |labels| Command::Join {
+    let join = |labels| NodeChange::Join {
         node: cluster.me,
         name: config.name.clone().unwrap_or_else(host_name),
         resources: resources(config.reserve_mb),
@@ -417,13 +405,13 @@ async fn join(
         taints: config.taints.clone(),
         schema: SCHEMA,
     };
-    match cluster.ask(None, join(config.labels.clone())).await {
+    match cluster.commit(None, join(config.labels.clone())).await {
         // This node's own join may be what raises the schema far enough for its labels.
         Err(AskError::TooNew) => {
             let mut plain = config.labels.clone();
             plain.retain(|key, value| is_plain_label(key, value));
-            cluster.ask(None, join(plain)).await?;
-            cluster.ask(None, join(config.labels.clone())).await?
+            cluster.commit(None, join(plain)).await?;
+            cluster.commit(None, join(config.labels.clone())).await?
         }
         joined => joined?,
     };

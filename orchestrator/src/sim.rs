@@ -20,6 +20,7 @@ mod hotplug;
 mod linear;
 mod memory;
 mod net;
+mod operations;
 mod outages;
 mod sandboxes;
 mod stage;
@@ -46,6 +47,7 @@ use net::{Net, Wires};
 use orchestrator_cluster::raft::{Cluster, Disk, Peers, Place, Stored};
 use orchestrator_node::agent::guard::{guard, lease};
 use orchestrator_node::agent::{Agent, migration};
+use orchestrator_node::operations::Operations;
 use orchestrator_service::leader::lead;
 use orchestrator_state::scheduler;
 use orchestrator_state::{Command, Phase, SCHEMA, State, Wanted};
@@ -82,6 +84,7 @@ struct Node {
     /// Models the guard process, which outlives the daemon.
     guard: Option<JoinHandle<()>>,
     host: Option<Rc<SimHost>>,
+    operations: Operations,
     starts: u64,
 }
 
@@ -96,6 +99,7 @@ impl Node {
             works: None,
             guard: None,
             host: None,
+            operations: Operations::default(),
             starts: 0,
         }
     }
@@ -175,6 +179,8 @@ impl Play {
             node.guard = Some(tokio::task::spawn_local(async move { guard(&*host).await }));
         }
         let host = node.host.clone();
+        node.operations = Operations::default();
+        let operations = node.operations.clone();
         let (granted, mut has_lease) = tokio::sync::watch::channel(false);
         let reads_old = self.planted == Planted::OldAnswers;
         node.works = Some(tokio::task::spawn_local(async move {
@@ -188,7 +194,7 @@ impl Play {
                 Box::pin(use_api(&cluster, &here.stage, reads_old)),
                 Box::pin(async {
                     drop(has_lease.wait_for(|it| *it).await);
-                    work(&cluster, here.clone()).await;
+                    work(&cluster, here.clone(), operations).await;
                 }),
             );
         }));
@@ -542,7 +548,7 @@ async fn use_api(cluster: &Cluster, stage: &Stage, reads_old: bool) {
 }
 
 /// Joins the cluster and runs the node's tasks, as `daemon` does.
-async fn work(cluster: &Cluster, here: Here) {
+async fn work(cluster: &Cluster, here: Here, operations: Operations) {
     while cluster.wait_for_a_leader().await.is_err() {}
     let join = Command::Join {
         node: here.node,
@@ -558,20 +564,13 @@ async fn work(cluster: &Cluster, here: Here) {
     while cluster.ask(None, join.clone()).await.is_err() {
         sleep(Duration::from_millis(100)).await;
     }
-    let agent = Agent {
-        cluster: cluster.clone(),
-        hypervisor: here.clone(),
-        disks: here,
-        salvage_dir: "unused".into(),
-        salvaging: tokio::sync::Semaphore::new(1),
-        guests: Default::default(),
-        holds: Default::default(),
-        images_dir: "unused".into(),
-        fetching: tokio::sync::Semaphore::new(1),
-        overlay: orchestrator_network::Overlay::default(),
-        uefi_firmware: None,
-        nix: orchestrator_node::storage::nix::NixCache::default(),
-    };
+    let mut agent = Agent::new(
+        cluster.clone(),
+        here.clone(),
+        here,
+        std::path::Path::new("unused"),
+    );
+    agent.operations = operations;
     tokio::join!(
         Box::pin(agent.run()),
         Box::pin(agent.keep_salvaging()),

@@ -196,10 +196,22 @@ const ORCHESTRATOR: &Layers = &[
 
 const NODE: &Layers = &[
     ("storage", &[]),
+    ("volume_locks", &["guest"]),
     ("ceph", &["storage"]),
-    ("guest", &[]),
+    ("guest", &["storage"]),
     ("functions", &["guest", "storage"]),
-    ("agent", &["guest", "storage"]),
+    ("operations", &["agent", "guest"]),
+    ("snapshots", &["agent", "storage"]),
+    (
+        "agent",
+        &[
+            "guest",
+            "operations",
+            "snapshots",
+            "storage",
+            "volume_locks",
+        ],
+    ),
 ];
 /// Files that stand above the modules.
 const ROOTS: [&str; 5] = ["lib.rs", "main.rs", "compat.rs", "sim.rs", "sim/"];
@@ -531,6 +543,21 @@ fn impure(text: &str) -> Option<&'static str> {
     let code = code_of(code.expect("split gives at least one part"));
     let words: BTreeSet<&str> = words(&code).collect();
     IMPURE.into_iter().find(|word| words.contains(word))
+}
+
+#[test]
+fn one_function_changes_the_phase_of_a_vm() {
+    let assigns = |text: &str| {
+        code_of(text.split("#[cfg(test)]").next().unwrap_or_default()).contains(".phase = ")
+    };
+    let found = sources().into_iter().filter(|(path, text)| {
+        path.starts_with("orchestrator/") && lines_outside_tests(path, text) > 0 && assigns(text)
+    });
+    assert_eq!(
+        Vec::from_iter(found.map(|it| it.0)),
+        [""; 0],
+        "use `Vm::handle`"
+    );
 }
 
 #[test]

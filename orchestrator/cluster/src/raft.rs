@@ -35,7 +35,7 @@ use log::Log;
 pub use members::Place;
 pub use network::Peers;
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Change, Command, Done, Entry, Outcome, Refused};
+use orchestrator_state::{Change, Command, Done, Entry, Outcome, Refused, VmChange};
 use quorum_contact::QuorumContact;
 pub use state_machine::Replica;
 use state_machine::StateMachine;
@@ -214,19 +214,38 @@ impl Cluster {
         Ok(())
     }
 
-    /// Replicates a command and returns its outcome.
+    /// Replicates a command in its released form.
     pub async fn ask(&self, id: Option<String>, command: Command) -> Result<Done, AskError> {
-        self.replicate(id, command.into()).await
+        self.commit(id, command).await
     }
 
-    /// Like [`Self::ask`], for any change. When it returns, the local state includes the change.
+    /// Like [`Self::commit`]. When it returns, the local state includes the change.
     pub async fn submit(
         &self,
         id: Option<String>,
         change: impl Into<Change>,
     ) -> Result<Done, AskError> {
-        let done = self.replicate(id, change.into()).await?;
+        let done = self.commit(id, change).await?;
         self.current().await.map(|_| done)
+    }
+
+    /// Replicates a change and returns its outcome.
+    pub async fn commit(
+        &self,
+        id: Option<String>,
+        change: impl Into<Change>,
+    ) -> Result<Done, AskError> {
+        self.replicate(id, change.into()).await
+    }
+
+    /// Like [`Self::commit`], and waits for a quorum without a limit. For releasing a lock that no other node would release.
+    pub async fn commit_eventually(&self, id: String, change: Change) -> Result<Done, AskError> {
+        loop {
+            match self.replicate(Some(id.clone()), change.clone()).await {
+                Err(AskError::Unavailable(_)) => tokio::time::sleep(ELECTION_WAIT_MAX).await,
+                outcome => return outcome,
+            }
+        }
     }
 
     async fn replicate(&self, id: Option<String>, command: Change) -> Result<Done, AskError> {
@@ -396,9 +415,9 @@ impl Cluster {
     pub async fn warn(&self, vm: &blixard_api::model::Name, what: String) {
         tracing::warn!(%vm, "{what}");
         drop(
-            self.ask(
+            self.commit(
                 None,
-                Command::Warn {
+                VmChange::Warn {
                     vm: vm.clone(),
                     what,
                 },

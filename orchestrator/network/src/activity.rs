@@ -1,11 +1,10 @@
 //! Renders the nftables rules that tell which VMs with an idle timeout are in use. Pure.
 //!
 //! A VM is in use just after a packet from its network, and while a request is open: the last data on one of its inbound
-//! TCP connections came from the client. The sets keep their elements when the rules change.
+//! TCP connections came from the client. The sets that record this outlast a change of the rules.
 
 use blixard_api::model::NodeId;
 
-use super::firewall::list;
 use super::plan::Plan;
 
 /// A client that expects no response keeps the VM awake for this long.
@@ -19,22 +18,14 @@ pub(super) fn table(node: NodeId) -> String {
 
 pub(super) fn render(node: NodeId, plan: &Plan) -> String {
     let table = format!("bridge {}", table(node));
-    let (mut from_guests, mut to_guests) = (String::new(), String::new());
+    let mut to_guests = String::new();
     for bridge in &plan.bridges {
-        let watched = plan
-            .taps
-            .iter()
-            .filter(|it| it.network == bridge.network && it.has_idle_timeout);
-        let watched = list(watched.map(|it| it.address));
-        if !watched.is_empty() {
-            from_guests += &format!("ip saddr {{ {watched} }} goto sent\n");
-            to_guests += &format!(
-                "ip daddr {{ {watched} }} ip saddr {} ip saddr != {} goto received\n",
-                bridge.subnet, bridge.gateway
-            );
-        }
+        to_guests += &format!(
+            "ip daddr @watched ip daddr {0} ip saddr {0} ip saddr != {1} goto received\n",
+            bridge.subnet, bridge.gateway
+        );
     }
-    if to_guests.is_empty() {
+    if to_guests.is_empty() || !plan.taps.iter().any(|it| it.has_idle_timeout) {
         return format!("add table {table}\ndelete table {table}\n");
     }
     let (request, response) = (
@@ -45,6 +36,8 @@ pub(super) fn render(node: NodeId, plan: &Plan) -> String {
     format!(
         "add table {table}
         flush table {table}
+        add set {table} watched {{ type ipv4_addr; }}
+        flush set {table} watched
         table {table} {{
             set active {{ type ipv4_addr; flags dynamic, timeout; timeout 3s; size 65536; }}
             set servers {{ type ipv4_addr . inet_service; flags dynamic, timeout; timeout 7d; size 65536; }}
@@ -61,7 +54,7 @@ pub(super) fn render(node: NodeId, plan: &Plan) -> String {
             }}
             chain prerouting {{
                 type filter hook prerouting priority filter + 1
-                {from_guests}
+                ip saddr @watched goto sent
             }}
             chain postrouting {{
                 type filter hook postrouting priority filter + 1

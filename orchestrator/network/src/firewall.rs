@@ -1,4 +1,6 @@
 //! Renders a node's nftables rules for named networks. The text contains only numbers and generated names. Pure.
+//!
+//! The rules depend on the networks. A VM only adds elements to sets, so its start costs the same however many others run.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -6,7 +8,7 @@ use std::net::IpAddr;
 
 use blixard_api::model::NodeId;
 
-use super::plan::{Bridge, Plan, Tap, group, mac_text};
+use super::plan::{Bridge, Plan, group, mac_text};
 use orchestrator_vmm::qemu::{GROUP, USERS};
 use orchestrator_vmm::sandbox::{OVERLAY_MARK, RESOLVER_MARK};
 
@@ -37,12 +39,81 @@ pub(super) struct Ruleset<'a> {
     pub(super) owns_forwarding: bool,
 }
 
+/// An element of a set or map.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Element {
+    /// With its family and table.
+    set: String,
+    key: String,
+    value: Option<String>,
+}
+
+/// What the sets must hold for the plan's tap devices.
+pub(super) fn elements_of(me: NodeId, plan: &Plan) -> BTreeSet<Element> {
+    let (table, mut all) = (table(me), BTreeSet::new());
+    let mut add =
+        |set: String, key: String, value: Option<String>| all.insert(Element { set, key, value });
+    for tap in &plan.taps {
+        let Some(bridge) = plan.bridges.iter().find(|it| it.network == tap.network) else {
+            continue;
+        };
+        let (name, address) = (format!("\"{}\"", tap.name()), tap.address);
+        add(
+            format!("bridge {table} macs"),
+            format!("{name} . {}", mac_text(address)),
+            None,
+        );
+        add(
+            format!("bridge {table} addresses"),
+            format!("{name} . {address}"),
+            None,
+        );
+        add(
+            format!("bridge {table} taps"),
+            name,
+            Some(format!("goto from-{}", bridge.name())),
+        );
+        if tap.holds_connections {
+            add(format!("bridge {table} held"), address.to_string(), None);
+        }
+        if tap.has_idle_timeout {
+            add(
+                format!("bridge {} watched", super::activity::table(me)),
+                address.to_string(),
+                None,
+            );
+        }
+        for (index, node) in tap.earlier_nodes.iter().enumerate() {
+            add(
+                format!("ip {table} earlier{index}"),
+                address.to_string(),
+                Some(node.to_string()),
+            );
+        }
+    }
+    all
+}
+
+/// The commands that turn one content of the sets into another.
+pub(super) fn update(old: &BTreeSet<Element>, new: &BTreeSet<Element>) -> String {
+    let deleted = old
+        .difference(new)
+        .map(|it| format!("delete element {} {{ {} }}\n", it.set, it.key));
+    let added = new
+        .difference(old)
+        .map(|Element { set, key, value }| match value {
+            Some(value) => format!("add element {set} {{ {key} : {value} }}\n"),
+            None => format!("add element {set} {{ {key} }}\n"),
+        });
+    deleted.chain(added).collect()
+}
+
 pub(super) fn table(node: NodeId) -> String {
     format!("blixard-{node}")
 }
 
 impl Ruleset<'_> {
-    /// One transaction that replaces the node's tables.
+    /// One transaction that replaces the node's tables. It leaves the sets of [`elements_of`] empty.
     pub(super) fn render(&self) -> String {
         let table = table(self.me);
         let mut text = format!(
@@ -65,24 +136,22 @@ impl Ruleset<'_> {
 
     /// Filters frames. A tap device that is not in the plan belongs to a stale instance, and can send nothing.
     fn switching(&self) -> String {
-        let (mut chains, mut jumps, mut held) = (String::new(), Vec::new(), String::new());
+        let (mut chains, mut held) = (String::new(), String::new());
         for (bridge, mac) in self.plan.bridges.iter().zip(&self.bridge_macs) {
-            for tap in self.taps(bridge) {
-                chains += &from_guest(tap, bridge, mac);
-                jumps.push(format!("\"{0}\" : goto {0}", tap.name()));
-            }
+            chains += &from_guest(bridge, mac);
             // The client sends its SYN again. The health check comes from the gateway, and port 22 stays open for a user.
-            for tap in self.taps(bridge).filter(|it| it.holds_connections) {
-                held += &format!(
-                    "ip daddr {} ip saddr != {} tcp dport != 22 tcp flags & (syn | ack) == syn drop\n",
-                    tap.address, bridge.gateway
-                );
-            }
+            held += &format!(
+                "ip daddr @held ip daddr {} ip saddr != {} tcp dport != 22 tcp flags & (syn | ack) == syn drop\n",
+                bridge.subnet, bridge.gateway
+            );
         }
-        let (group, jumps) = (group(self.me), elements(jumps));
+        let group = group(self.me);
         format!(
-            "{chains}
-            map taps {{ type ifname : verdict; {jumps} }}
+            "set macs {{ type ifname . ether_addr; }}
+            set addresses {{ type ifname . ipv4_addr; }}
+            set held {{ type ipv4_addr; }}
+            map taps {{ type ifname : verdict; }}
+            {chains}
             chain prerouting {{
                 type filter hook prerouting priority filter
                 iifname vmap @taps
@@ -168,13 +237,19 @@ impl Ruleset<'_> {
                 .iter()
                 .map(|it| format!("\"{}\"", it.name())),
         );
-        let migrated = self
+        let depth = 0..self
             .plan
             .taps
             .iter()
-            .flat_map(|tap| tap.earlier_nodes.iter().map(|node| (tap.address, node)));
-        let migrated: String = migrated
-            .map(|(vm, node)| format!("ip saddr {vm} dup to {node}\n"))
+            .map(|it| it.earlier_nodes.len())
+            .max()
+            .unwrap_or(0);
+        let maps: String = depth
+            .clone()
+            .map(|it| format!("map earlier{it} {{ type ipv4_addr : ipv4_addr; }}\n"))
+            .collect();
+        let migrated: String = depth
+            .map(|it| format!("dup to ip saddr map @earlier{it}\n"))
             .collect();
         let gateways = self
             .plan
@@ -194,6 +269,7 @@ impl Ruleset<'_> {
                 type nat hook output priority -100
                 {to_functions}
             }}
+            {maps}
             set connections {{ type ipv4_addr; flags dynamic; size 65536; }}
             chain outbound {{
                 ct status snat accept
@@ -253,33 +329,26 @@ impl Ruleset<'_> {
             }}\n"
         )
     }
-
-    fn taps(&self, bridge: &Bridge) -> impl Iterator<Item = &Tap> {
-        self.plan
-            .taps
-            .iter()
-            .filter(|it| it.network == bridge.network)
-    }
 }
 
 /// Drops spoofed frames. Frames for the gateway go to this node, although a migrated guest still sends them to the MAC
 /// address of its previous one. Ethernet type 0x8035 is how QEMU announces a guest's new location.
-fn from_guest(tap: &Tap, bridge: &Bridge, bridge_mac: &str) -> String {
-    let (name, address, mac) = (tap.name(), tap.address, mac_text(tap.address));
+fn from_guest(bridge: &Bridge, bridge_mac: &str) -> String {
+    let name = bridge.name();
     let Bridge {
         subnet, gateway, ..
     } = bridge;
     let to_gateway = format!("meta pkttype set host ether daddr set {bridge_mac} accept");
     format!(
-        "chain {name} {{
-            ether saddr != {mac} drop
+        "chain from-{name} {{
+            iifname . ether saddr != @macs drop
             ether type != {{ ip, arp, 0x8035 }} drop
             ip saddr 0.0.0.0 udp dport 67 accept
-            ip saddr != {address} drop
+            iifname . ip saddr != @addresses drop
             ip daddr {gateway} {to_gateway}
             ip daddr != {subnet} meta pkttype other {to_gateway}
-            arp saddr ether != {mac} drop
-            arp saddr ip != {{ {address}, 0.0.0.0 }} drop
+            iifname . arp saddr ether != @macs drop
+            arp saddr ip != 0.0.0.0 iifname . arp saddr ip != @addresses drop
             arp daddr ip {gateway} {to_gateway}
         }}\n"
     )
@@ -298,5 +367,61 @@ fn elements(items: impl IntoIterator<Item = impl Display>) -> String {
     match list(items) {
         none if none.is_empty() => none,
         items => format!("elements = {{ {items} }};"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::Tap;
+    use blixard_api::model::Generation;
+
+    fn plan(vms: std::ops::Range<u32>) -> Plan {
+        let network: blixard_api::model::Name = "net".parse().unwrap();
+        let mut plan = Plan::new(&orchestrator_state::State::default(), NodeId(1), 0);
+        plan.bridges.push(Bridge {
+            network: network.clone(),
+            vni: 7,
+            subnet: "10.0.0.0/16".parse().unwrap(),
+            mtu: 1450,
+            internal: false,
+            has_functions: false,
+            gateway: [10, 0, 0, 1].into(),
+            address: [10, 0, 0, 2].into(),
+            index: 0,
+        });
+        plan.taps.extend(vms.map(|it| Tap {
+            generation: Generation(it.into()),
+            network: network.clone(),
+            address: (0x0a00_0100 + it).into(),
+            bandwidth_mbit: None,
+            queues: 1,
+            has_idle_timeout: true,
+            holds_connections: true,
+            earlier_nodes: vec![[10, 0, 0, 3].into()],
+        }));
+        plan
+    }
+
+    #[test]
+    fn a_start_or_a_stop_changes_only_the_elements_of_its_vm() {
+        let me = NodeId(1);
+        let rules = |plan| {
+            Ruleset {
+                me,
+                plan,
+                bridge_macs: vec![String::new()],
+                nodes: [].into(),
+                vxlan_port: 4789,
+                deny: &[],
+                owns_forwarding: false,
+            }
+            .render()
+        };
+        let (few, before, after) = (plan(0..1), plan(0..500), plan(1..501));
+        assert_eq!(rules(&few), rules(&after));
+        let commands = update(&elements_of(me, &before), &elements_of(me, &after));
+        let count = |verb| commands.lines().filter(|it| it.starts_with(verb)).count();
+        assert_eq!((count("delete"), count("add")), (6, 6), "{commands}");
     }
 }

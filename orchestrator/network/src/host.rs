@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 
+const NEIGHBOURS: &str = "/proc/sys/net/ipv4/neigh/default";
 const COMMAND_WAIT_MAX: Duration = Duration::from_secs(20);
 const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -24,11 +25,31 @@ pub(super) struct Link {
     pub(super) master: String,
     pub(super) ifalias: String,
     pub(super) flags: BTreeSet<String>,
-    mtu: u32,
+    pub(super) mtu: u32,
 }
 
 pub fn check_tun() -> io::Result<()> {
     std::fs::File::open("/dev/net/tun").map(drop).map_err(|error| io::Error::other(format!("/dev/net/tun: {error}; run `modprobe tun`, or pass the device to the node's container")))
+}
+
+/// The most ARP entries that the host keeps. `None` in a network namespace, which shares the host's table.
+pub fn neighbour_limit() -> Option<u64> {
+    read_number(&format!("{NEIGHBOURS}/gc_thresh3"))
+}
+
+/// The kernel's default of 1,024 entries is for all networks together. Beyond it, packets to further VMs are dropped.
+pub(super) fn raise_neighbour_limit() {
+    for (name, minimum) in [("gc_thresh3", 32_768), ("gc_thresh2", 16_384)] {
+        let path = format!("{NEIGHBOURS}/{name}");
+        if read_number(&path).is_some_and(|it| it < minimum) {
+            // `blixard doctor` reports a limit that is too low.
+            std::fs::write(path, minimum.to_string()).ok();
+        }
+    }
+}
+
+fn read_number(path: &str) -> Option<u64> {
+    std::fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
 pub fn check_privileges() -> Result<(), &'static str> {

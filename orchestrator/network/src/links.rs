@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use blixard_api::model::{Generation, Name, NodeId};
+use tokio::time::Instant;
 
 use super::firewall::{self, Ruleset};
 use super::host::{self, Link, run};
@@ -14,6 +16,13 @@ use super::plan::{Bridge, Plan, Tap, group, mac_text};
 use orchestrator_vmm::Interface;
 
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
+
+/// Reading all links and rules costs more the more VMs there are, so a burst of starts does not repeat it for each.
+const CHECK_AGE_MAX: Duration = Duration::from_secs(4);
+/// Each takes the kernel tens of milliseconds, for which starts have to wait. The rest follow in the next passes.
+const DELETIONS_MAX: usize = 64;
+/// The kernel's limit for one bridge.
+const BRIDGE_PORTS_MAX: usize = 1023;
 
 /// The outcome for each planned bridge and tap device.
 #[derive(Debug, Default)]
@@ -31,7 +40,11 @@ pub(super) struct Links {
     existing: BTreeMap<String, Link>,
     /// The VXLAN IDs of the networks that this process has configured for the current `nodes`.
     configured: BTreeSet<u32>,
+    /// What nftables holds.
     rules: String,
+    elements: BTreeSet<firewall::Element>,
+    /// When the kernel's links and rules were last read. `None` after a failure.
+    checked_at: Option<Instant>,
     members: Arc<Members>,
     /// The node has no networks, and nothing is left to delete.
     is_clean: bool,
@@ -82,6 +95,9 @@ impl Links {
             };
             status.taps.insert(tap.generation, outcome);
         }
+        if status.taps.values().any(Result::is_err) || status.bridges.values().any(Result::is_err) {
+            self.checked_at = None;
+        }
         status
     }
 
@@ -101,8 +117,13 @@ impl Links {
 
     async fn prepare(&mut self, plan: &Plan) -> io::Result<()> {
         host::check_privileges().map_err(io::Error::other)?;
-        self.existing = host::links().await?;
-        self.delete_unplanned(plan).await;
+        let is_check_due = self
+            .checked_at
+            .is_none_or(|it| it.elapsed() > CHECK_AGE_MAX);
+        if is_check_due || !self.unplanned(plan).is_empty() {
+            self.existing = host::links().await?;
+            self.delete_unplanned(plan).await;
+        }
         let mac = |bridge: &Bridge| {
             self.existing
                 .get(&bridge.name())
@@ -118,11 +139,24 @@ impl Links {
             owns_forwarding: self.owns_forwarding(plan)?,
         }
         .render();
-        if rules != self.rules || !self.has_rules().await {
+        let elements = firewall::elements_of(self.me, plan);
+        let update = firewall::update(&self.elements, &elements);
+        let is_installed = rules == self.rules
+            && (!is_check_due || self.has_rules().await)
+            && (update.is_empty() || run("nft -f -", &update).await.is_ok());
+        if !is_installed {
+            self.rules.clear();
+            let all = rules.clone() + &firewall::update(&BTreeSet::new(), &elements);
             self.members
-                .install(&firewall::table(self.me), &rules, plan)
+                .install(&firewall::table(self.me), &all, plan)
                 .await?;
-            self.rules = rules;
+        }
+        (self.rules, self.elements) = (rules, elements);
+        if is_check_due {
+            self.checked_at = Some(Instant::now());
+        }
+        if !is_installed && !plan.bridges.is_empty() {
+            host::raise_neighbour_limit();
         }
         if plan.bridges.iter().any(|it| !it.internal) && std::fs::read(FORWARDING)? != b"1\n" {
             std::fs::write(FORWARDING, "1")?;
@@ -156,27 +190,45 @@ impl Links {
         std::fs::exists(marker)
     }
 
-    /// Keeps a tap device that a hypervisor has open: its VM may get its placement back. The firewall isolates it.
-    async fn delete_unplanned(&self, plan: &Plan) {
+    /// The names of this node's links that the plan does not have.
+    fn unplanned(&self, plan: &Plan) -> Vec<String> {
         let bridges = plan
             .bridges
             .iter()
             .flat_map(|it| [it.name(), it.vxlan(), it.monitor()]);
-        let planned: BTreeSet<String> = bridges.chain(plan.taps.iter().map(Tap::name)).collect();
-        for link in self.existing.values().filter(|it| self.is_ours(it)) {
-            let owner = link.ifname.replace("bxs", "bxt");
-            let is_open = owner.starts_with("bxt")
+        let planned: BTreeSet<String> = bridges
+            .chain(plan.taps.iter().flat_map(|it| [it.name(), it.shaper()]))
+            .collect();
+        let unplanned = self
+            .existing
+            .values()
+            .filter(|it| self.is_ours(it) && !planned.contains(&it.ifname));
+        unplanned.map(|it| it.ifname.clone()).collect()
+    }
+
+    /// Keeps a tap device that a hypervisor has open: its VM may get its placement back. The firewall isolates it.
+    async fn delete_unplanned(&mut self, plan: &Plan) {
+        let mut unplanned = self.unplanned(plan);
+        unplanned.retain(|name| {
+            let owner = name.replace("bxs", "bxt");
+            !(owner.starts_with("bxt")
                 && self
                     .existing
                     .get(&owner)
-                    .is_some_and(|it| it.flags.contains("LOWER_UP"));
-            if !planned.contains(&owner)
-                && !is_open
-                && let Err(error) = run(&format!("ip link delete {}", link.ifname), "").await
-            {
-                tracing::debug!(%error, "cannot delete an unused link");
-            }
+                    .is_some_and(|it| it.flags.contains("LOWER_UP")))
+        });
+        unplanned.truncate(DELETIONS_MAX);
+        if unplanned.is_empty() {
+            return;
         }
+        let commands: String = unplanned
+            .iter()
+            .map(|it| format!("link delete {it}\n"))
+            .collect();
+        if let Err(error) = run("ip -force -batch -", &commands).await {
+            tracing::debug!(%error, "cannot delete an unused link");
+        }
+        self.existing.retain(|name, _| !unplanned.contains(name));
     }
 
     async fn ensure_bridge(&mut self, bridge: &Bridge) -> io::Result<Bridge> {
@@ -301,32 +353,42 @@ impl Links {
     }
 
     /// Brings the tap device up last, which marks it as complete.
-    async fn ensure_tap(&self, tap: &Tap, bridge: &Bridge) -> io::Result<Interface> {
-        let (name, master, mtu) = (tap.name(), bridge.name(), bridge.mtu);
-        if !self.existing.contains_key(&name) {
-            host::check_tun()?;
-            run(
-                "ip -batch -",
-                &format!(
-                    "tuntap add {name} mode tap user {}\nlink set {name} group {}\n",
-                    // Any user could attach to a tap device without an owner.
-                    orchestrator_vmm::sandbox::user(tap.generation).unwrap_or(0),
-                    group(self.me)
-                ),
-            )
-            .await?;
-        }
+    async fn ensure_tap(&mut self, tap: &Tap, bridge: &Bridge) -> io::Result<Interface> {
+        let (name, master, mtu, group) = (tap.name(), bridge.name(), bridge.mtu, group(self.me));
         if !self.is_up(&name, &master) {
+            if self
+                .existing
+                .values()
+                .filter(|it| it.master == master)
+                .count()
+                >= BRIDGE_PORTS_MAX
+            {
+                return Err(io::Error::other(format!(
+                    "its bridge has {BRIDGE_PORTS_MAX} ports, which is the kernel's limit; add a node, or use another network"
+                )));
+            }
+            if !self.existing.contains_key(&name) {
+                host::check_tun()?;
+                // Any user could attach to a tap device without an owner.
+                let user = orchestrator_vmm::sandbox::user(tap.generation).unwrap_or(0);
+                let queues = if tap.queues > 1 { " multi_queue" } else { "" };
+                run("ip -batch -", &format!("tuntap add {name} mode tap user {user}{queues}\nlink set {name} group {group}\n")).await?;
+            }
             disable_ipv6(&name);
             self.limit_bandwidth(tap).await?;
             run(
-                &format!(
-                    "ip link set {name} group {} mtu {mtu} master {master} up",
-                    group(self.me)
-                ),
+                &format!("ip link set {name} group {group} mtu {mtu} master {master} up"),
                 "",
             )
             .await?;
+            let link = Link {
+                ifname: name.clone(),
+                group: group.to_string(),
+                master,
+                flags: ["UP".to_owned()].into(),
+                ..Link::default()
+            };
+            self.existing.insert(name.clone(), link);
         }
         Ok(Interface {
             tap: name,

@@ -38,6 +38,7 @@ pub(super) struct Tap {
     pub(super) network: Name,
     pub(super) address: Ipv4Addr,
     pub(super) bandwidth_mbit: Option<NonZeroU32>,
+    pub(super) queues: u32,
     pub(super) has_idle_timeout: bool,
     /// Traffic has woken the VM, and its health check has not passed yet.
     pub(super) holds_connections: bool,
@@ -119,6 +120,7 @@ impl Tap {
             network: name.clone(),
             address: vm.guest.address?,
             bandwidth_mbit: vm.guest.settings.bandwidth_mbit,
+            queues: vm.network_queues(),
             has_idle_timeout: vm.spec.idle.is_some(),
             holds_connections: vm.holds_connections(now_ms),
             earlier_nodes: earlier

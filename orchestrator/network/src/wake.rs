@@ -13,7 +13,7 @@ use tokio::net::UdpSocket;
 
 use super::plan::{Bridge, mac};
 use orchestrator_cluster::raft::Cluster;
-use orchestrator_state::{Command, State, Wanted};
+use orchestrator_state::{State, VmChange, Wanted};
 
 const ETH_P_ALL: u16 = 3;
 /// The Ethernet type of ARP, and the fixed part of an ARP packet for IPv4 up to the last byte of its operation.
@@ -53,7 +53,7 @@ pub(super) async fn serve(cluster: &Cluster, bridge: &Bridge) -> io::Result<()> 
                 socket.send(&reply).await.ok();
             }
             // After a failure, the sender's next packet tries again.
-            Some(Action::Wake(vm)) => drop(cluster.ask(None, Command::Wake { vm }).await),
+            Some(Action::Wake(vm)) => drop(cluster.commit(None, VmChange::Wake { vm }).await),
             None => {}
         }
     }

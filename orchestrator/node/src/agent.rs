@@ -1,47 +1,53 @@
 //! The node agent: reconciles this node's VMs with the cluster's desired state, one step per VM at a time.
 //!
 //! It compares desired and actual state, and [`plan`] picks the next step. Every step is idempotent, so the process may
-//! crash at any point and recover by observing the VMs again. Steps of different VMs run concurrently.
+//! crash at any point and recover by observing the VMs again. Steps of different VMs run concurrently. Only the agent
+//! drives a VM: the service sends it [`tasks`] for snapshots, forks, rollbacks and disk changes.
 
 pub mod cache_report;
 pub mod conditions;
 mod devices;
 mod disks;
+mod error;
 mod grouping;
 pub mod guard;
-pub mod holds;
+
 pub mod hotplug;
 pub mod idle;
-mod images;
+pub mod images;
 mod instance;
-pub mod memory_volume;
+mod memory_volume;
 pub mod migration;
 pub mod plan;
 mod rbd_fencing;
 mod suspend;
 mod sweep;
 mod takeover;
+mod tasks;
+mod work;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_api::model::{Generation, Name, NodeId};
-use futures_util::StreamExt as _;
-use futures_util::future::LocalBoxFuture;
-use futures_util::stream::FuturesUnordered;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::operations::Operations;
 use crate::storage::{DiskError, Storage};
+pub use error::StepError;
 use orchestrator_cluster::raft::{AskError, Cluster};
 use orchestrator_state::{
-    Cause, Change, Command, FailoverChange, Found, Phase, Refused, State, Vm, Wanted,
+    Cause, Change, FailoverChange, Found, Phase, Refused, State, Vm, VmChange, Wanted,
 };
 use orchestrator_vmm::memory::Paging;
 use orchestrator_vmm::{Hypervisor, HypervisorError, Status, VmInstance};
 use plan::{Here, Leg, Step};
+use work::{Ended, Work};
 
-/// Poll interval. A VM can change state without a notification, as when its guest powers off.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// VMs that start, or that save their memory, at the same time for each CPU. They mostly wait for the store.
+const STEPS_PER_CPU: usize = 12;
 
 /// A VM whose hypervisor has not responded for this long is reported as failed.
 const SILENT_MAX: Duration = Duration::from_secs(30);
@@ -55,19 +61,23 @@ pub struct Agent<H, D> {
     pub cluster: Cluster,
     pub hypervisor: H,
     pub disks: D,
-    /// Receives unpublished writes that a failover left on this node, if no fork can take them.
-    pub salvage_dir: std::path::PathBuf,
-    /// One task saves salvage at a time.
-    pub salvaging: tokio::sync::Semaphore,
-    pub holds: holds::Holds,
+    pub operations: Operations,
     pub guests: crate::guest::Guests,
-    /// Holds this node's copies of the images' kernels and initrds.
-    pub images_dir: std::path::PathBuf,
-    /// One download into `images_dir` at a time.
-    pub fetching: tokio::sync::Semaphore,
     pub overlay: orchestrator_network::Overlay,
-    pub uefi_firmware: Option<std::path::PathBuf>,
+    pub uefi_firmware: Option<PathBuf>,
     pub nix: crate::storage::nix::NixCache,
+    /// Receives unpublished writes that a failover left on this node, if no fork can take them.
+    salvage_dir: PathBuf,
+    /// One task saves salvage at a time.
+    salvaging: Semaphore,
+    /// Holds this node's copies of the images' kernels and initrds.
+    images_dir: PathBuf,
+    /// One download into `images_dir` at a time.
+    fetching: Semaphore,
+    /// A burst of starts waits here, so that each hypervisor still gets enough CPU time to respond.
+    starts: Semaphore,
+    /// The same for suspends. They have their own queue, so that they do not delay a wake.
+    saves: Semaphore,
 }
 
 /// Per-VM state kept between steps. Losing it in a restart only causes a delay.
@@ -104,124 +114,25 @@ impl Memory {
 /// An export counts a killed client as connected for a few seconds. More refusals than this are treated as permanent.
 const REFUSALS_MAX: u32 = 4;
 
-/// Why a step failed.
-#[derive(Debug, thiserror::Error)]
-pub enum StepError {
-    #[error(transparent)]
-    Vmm(#[from] HypervisorError),
-    #[error(transparent)]
-    Disk(#[from] DiskError),
-    #[error(transparent)]
-    Cluster(#[from] AskError),
-    /// This node lacks something that the VM requires. Another node may have it.
-    #[error("this node cannot open {0}")]
-    Lacks(String),
-    /// The hypervisor did not start, and another node is to try.
-    #[error(transparent)]
-    Launch(HypervisorError),
-}
-
-impl StepError {
-    /// Whether a retry on this node would fail in the same way.
-    fn is_unfit(&self) -> bool {
-        match self {
-            Self::Disk(error) => error.is_final,
-            Self::Lacks(_) | Self::Launch(_) => true,
-            Self::Vmm(_) | Self::Cluster(_) => false,
-        }
-    }
-}
-
-type Ended = (Name, Step, Result<(), StepError>);
-
-/// Steps in progress, and finished steps whose results are not processed yet.
-#[derive(Default)]
-struct Steps<'a> {
-    running: FuturesUnordered<LocalBoxFuture<'a, Ended>>,
-    ended: Vec<Ended>,
-}
-
-impl Steps<'_> {
-    /// Awaits `work` while polling the steps. A VM's control socket serves one client at a time, so if `work` waited for
-    /// an unpolled step to release it, both would block until a timeout, and a migrating VM would stay paused that long.
-    async fn beside<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let mut work = std::pin::pin!(work);
-        loop {
-            tokio::select! {
-                done = &mut work => return done,
-                Some(ended) = self.running.next() => self.ended.push(ended),
-            }
-        }
-    }
-}
-
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
-    /// Runs the reconciliation loop. Never returns.
-    pub async fn run(&self) {
-        let (mut changes, mut holds) = (self.cluster.known().changes(), self.holds.changes());
-        let mut memories: BTreeMap<Name, Memory> = BTreeMap::new();
-        let mut steps = Steps::default();
-        let mut busy: BTreeSet<Name> = BTreeSet::new();
-        let mut strangers: BTreeSet<Name> = BTreeSet::new();
-        let mut incoming: BTreeMap<Name, Vm> = BTreeMap::new();
-        loop {
-            match steps.beside(self.hypervisor.list()).await {
-                Ok(machines) => {
-                    // A lost node's VMs are or will be evicted, so no step starts until the leader sees the node again.
-                    let cut_off_for = self.cluster.cut_off_for();
-                    let held_for = if self.is_lost() {
-                        Duration::MAX
-                    } else {
-                        cut_off_for
-                    };
-                    for (vm, actual) in self.seen(&machines) {
-                        let name = vm.spec.name.clone();
-                        let memory = memories.entry(name.clone()).or_default();
-                        if busy.contains(&name) || self.holds.contains(&name) {
-                            continue;
-                        }
-                        memory.observe(&vm, actual);
-                        if let Some(step) = self.next_step(&vm, actual, memory, held_for) {
-                            if step == Step::Receive {
-                                incoming.insert(name.clone(), vm.clone());
-                            }
-                            busy.insert(name);
-                            let step = self.perform(vm, actual.cloned(), step);
-                            steps.running.push(Box::pin(step));
-                        }
-                    }
-                    let is_active = |name: &Name| {
-                        busy.contains(name) || machines.iter().any(|it| it.name == *name)
-                    };
-                    for vm in self.aborted(&mut incoming, is_active) {
-                        busy.insert(vm.spec.name.clone());
-                        steps.running.push(Box::pin(self.cancel_receive(vm)));
-                    }
-                    if cut_off_for < plan::LEASE {
-                        let idle = machines.iter().filter(|it| !busy.contains(&it.name));
-                        let held = self.hold_strangers(idle, &mut strangers);
-                        steps.beside(held).await;
-                    }
-                }
-                Err(error) => {
-                    tracing::error!(%error, "cannot list the running VMs; check the permissions and disk of the data directory");
-                }
-            }
-            if steps.ended.is_empty() {
-                tokio::select! {
-                    _ = changes.changed() => {}
-                    _ = holds.changed() => {}
-                    Some(ended) = steps.running.next() => steps.ended.push(ended),
-                    () = tokio::time::sleep(LOOK_EVERY) => {}
-                }
-            }
-            // These VMs may take their next step only now: the listing above may predate these results.
-            while let Some((name, step, outcome)) = steps.ended.pop() {
-                busy.remove(&name);
-                let memory = memories.entry(name.clone()).or_default();
-                let remembered = Box::pin(self.remember(&name, memory, step, outcome));
-                steps.beside(remembered).await;
-            }
+    /// `data` is the node's data directory.
+    pub fn new(cluster: Cluster, hypervisor: H, disks: D, data: &Path) -> Self {
+        let steps = STEPS_PER_CPU * std::thread::available_parallelism().map_or(1, usize::from);
+        Self {
+            cluster,
+            hypervisor,
+            disks,
+            operations: Operations::default(),
+            guests: crate::guest::Guests::default(),
+            overlay: orchestrator_network::Overlay::default(),
+            uefi_firmware: None,
+            nix: crate::storage::nix::NixCache::default(),
+            salvage_dir: data.join("salvage"),
+            salvaging: Semaphore::new(1),
+            images_dir: data.join("images"),
+            fetching: Semaphore::new(1),
+            starts: Semaphore::new(steps),
+            saves: Semaphore::new(steps),
         }
     }
 
@@ -276,20 +187,6 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
-    /// The VMs placed on or migrating to this node, each with its instance. Of two instances, the older comes first: it must be killed.
-    fn seen<'m>(&self, machines: &'m [VmInstance]) -> Vec<(Vm, Option<&'m VmInstance>)> {
-        let me = self.cluster.me;
-        self.cluster.known().look(|state| {
-            let here = state.on(me).cloned();
-            let actual = |vm: &Vm| machines.iter().find(|it| it.name == vm.spec.name);
-            here.map(|vm| {
-                let actual = actual(&vm);
-                (vm, actual)
-            })
-            .collect()
-        })
-    }
-
     /// Kills instances of VMs that were deleted or now belong to another node. An instance unknown to the cluster is only
     /// paused and logged, because it may hold the last copy of some data (protocol rule 40).
     async fn hold_strangers(
@@ -331,12 +228,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
-    async fn perform(
-        &self,
-        vm: Vm,
-        actual: Option<VmInstance>,
-        step: Step,
-    ) -> (Name, Step, Result<(), StepError>) {
+    async fn perform(&self, vm: Vm, actual: Option<VmInstance>, step: Step) -> Ended {
         let name = vm.spec.name.clone();
         tracing::debug!(machine = %name, ?step, "next");
         let is_broken = |state: &State| state.condition_against(self.cluster.me, &vm).is_some();
@@ -361,7 +253,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             }
             done => done,
         };
-        (name, step, done)
+        Ended::Step(name, step, done)
     }
 
     /// Drains the disks before this node reports that it cannot handle the VM. The next node takes the disks by force,
@@ -507,6 +399,17 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         self.able(vm).await?;
         self.devices(vm, generation, None).await?;
         self.fence(vm, generation).await?;
+        let turn = match self.starts.try_acquire() {
+            Ok(turn) => Some(turn),
+            Err(_) => {
+                let turn = self.starts.acquire().await.ok();
+                // The VM may have been stopped or moved while it waited.
+                if !self.is_current(vm).await? {
+                    return Ok(());
+                }
+                turn
+            }
+        };
         let opened = self.open_disks(vm, generation).await?;
         let goes_on = match &vm.memory {
             Some(memory) => self.recall(vm, memory, generation, &opened).await?,
@@ -518,6 +421,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         if !goes_on {
             self.boot(vm, generation).await?;
         }
+        drop(turn);
         let kind = match vm.lost_ms {
             Some(_) => "failover",
             None if goes_on => "resume",
@@ -563,12 +467,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     /// Records an event for the VM. Best effort: a failure is only logged.
     async fn note(&self, vm: &Vm, generation: Generation, what: String) {
-        let note = Command::Note {
+        let note = VmChange::Note {
             vm: vm.spec.name.clone(),
             generation,
             what: what.clone(),
         };
-        if let Err(error) = self.cluster.ask(None, note).await {
+        if let Err(error) = self.cluster.commit(None, note).await {
             tracing::warn!(machine = %vm.spec.name, %what, %error, "cannot record the event in the cluster");
         }
     }
@@ -612,12 +516,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         found: Found,
     ) -> Result<(), StepError> {
         let vm = vm.clone();
-        let report = Command::Report {
+        let report = VmChange::Report {
             vm,
             generation,
             found,
         };
-        match self.cluster.ask(None, report).await {
+        match self.cluster.commit(None, report).await {
             // The VM has been moved or deleted, which the next iteration will see.
             Ok(_) | Err(AskError::Refused(Refused::Stale(_) | Refused::NoVm(_))) => Ok(()),
             Err(error) => Err(error.into()),

@@ -1,6 +1,7 @@
 //! The host's side of the guest agent. A guest is untrusted, so every queue and text from it is bounded.
 
 pub(crate) mod cloud_init;
+mod freeze;
 mod health;
 mod identity;
 mod link;

@@ -12,4 +12,7 @@ pub mod agent;
 pub mod ceph;
 pub mod functions;
 pub mod guest;
+pub mod operations;
+pub mod snapshots;
 pub mod storage;
+pub mod volume_locks;

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use blixard_api::client::ClientError;
 use blixard_api::recovery::policy_of;
 use blixard_api::resources::Snapshot;
+use blixard_api::storage::Backing;
 pub use glidefs::GlideFs;
 pub(crate) use glidefs::RELOAD;
 pub use glidefs::{api, send};
@@ -162,6 +163,36 @@ pub trait Storage {
 
     /// Creates `disk` from its parent. Fails if the name is taken, unless a call with the same `request_id` took it.
     async fn fork_disk(&self, _disk: &DiskSpec, _request_id: &str) -> Result<(), ClientError> {
+        Err(unsupported())
+    }
+
+    /// Like [`Self::fork_disk`], in a given class and pool, for a disk that the cluster state does not have yet.
+    async fn fork_in(
+        &self,
+        disk: &DiskSpec,
+        _backing: &Backing,
+        request_id: &str,
+    ) -> Result<(), ClientError> {
+        self.fork_disk(disk, request_id).await
+    }
+
+    /// Like [`Self::delete`], in a given class and pool.
+    async fn delete_in(
+        &self,
+        disk: &Name,
+        _backing: &Backing,
+        generation: Generation,
+    ) -> Result<(), DiskError> {
+        self.delete(disk, generation).await
+    }
+
+    /// Like [`Self::restore_snapshot`], and names the snapshot that keeps the current content.
+    async fn roll_back_as(
+        &self,
+        _disk: &Name,
+        _name: &str,
+        _before: &str,
+    ) -> Result<(), ClientError> {
         Err(unsupported())
     }
 

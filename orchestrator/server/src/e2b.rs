@@ -36,7 +36,7 @@ use super::operation::Scope;
 use orchestrator_service::sandboxes::templates::INTERPRETER_PORT;
 use orchestrator_service::sandboxes::token;
 use orchestrator_service::{ApiError, Caller, GuestCall, Node};
-use orchestrator_state::{Command, Sandbox, Wanted};
+use orchestrator_state::{Sandbox, VmChange, Wanted};
 
 const AGENT_PORT: u16 = 49_983;
 /// The SDKs turn features on by this version of E2B's own agent. All features up to it work.
@@ -164,7 +164,7 @@ impl E2b {
         let (vm, sandbox) = find()?;
         authorize(&sandbox, port, &request)?;
         if vm.wakes_on_traffic() && !is_health {
-            node.commit(Command::Wake {
+            node.commit(VmChange::Wake {
                 vm: vm.spec.name.clone(),
             })
             .await?;

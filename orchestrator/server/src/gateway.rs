@@ -239,7 +239,7 @@ impl Gateway {
         };
         if is_deletion && kind.info().is_namespaced && self.node.cluster.known().look(is_needed) {
             self.node
-                .commit(orchestrator_state::Change::deleting(kind, key.clone()))
+                .commit(orchestrator_state::Change::Deleting(kind, key.clone()))
                 .await?;
         }
         Ok(())
@@ -340,7 +340,7 @@ impl Gateway {
         }
         let is_for_workload = !is_for_cluster
             && !matches!(access.scope, Scope::Object(it) if !it.info().is_namespaced);
-        if access.is_audited && is_for_workload && known.look(|state| state.operations.is_fenced) {
+        if access.is_audited && is_for_workload && known.look(|state| state.automation.is_fenced) {
             return Err(ResourceError::Fenced.into());
         }
         if access.scope != Scope::Diagnostics {

@@ -25,7 +25,7 @@ use orchestrator_cluster::raft::{AskError, Replica};
 use orchestrator_cluster::tls::set_keepalive;
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_service::{Balancer, Endpoint, Node};
-use orchestrator_state::{Command, State, Wanted};
+use orchestrator_state::{State, VmChange, Wanted};
 
 /// How long a connection waits for its VM to run. The VM keeps waking after the timeout.
 pub(super) const WAKE_WAIT_MAX: Duration = Duration::from_secs(120);
@@ -292,8 +292,8 @@ pub(super) async fn wake(node: &Node, name: &Name, port: NonZeroU16) -> Result<E
         };
         if wanted != Wanted::Running {
             // Rejected if the VM was stopped meanwhile, which the next iteration detects.
-            let wake = Command::Wake { vm: name.clone() };
-            match node.cluster.ask(None, wake).await {
+            let wake = VmChange::Wake { vm: name.clone() };
+            match node.cluster.commit(None, wake).await {
                 Ok(_) | Err(AskError::Refused(_)) => {}
                 // An election may be in progress. The client's timeout is longer than one proposal's.
                 Err(error) => {
@@ -313,6 +313,7 @@ pub(super) async fn wake(node: &Node, name: &Name, port: NonZeroU16) -> Result<E
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use orchestrator_state::Command;
 
     use super::*;
     use orchestrator_state::Request;

@@ -144,7 +144,7 @@ impl<'a> Planner<'a> {
             ));
         }
         let source = node.read(|state| match &request.source {
-            _ if state.operations.is_fenced && !request.dry_run => {
+            _ if state.automation.is_fenced && !request.dry_run => {
                 Err(ResourceError::Fenced.into())
             }
             None if request.prune => Err(ApiError::invalid(
@@ -252,7 +252,7 @@ impl<'a> Planner<'a> {
             step.write = Some(Box::pin(async move {
                 let spec = node.admit_spec::<K>(caller, named, written).await?;
                 if let Some(command) = release {
-                    node.cluster.ask(None, command).await?;
+                    node.cluster.commit(None, command).await?;
                 }
                 let options = Options {
                     replace_settings: true,
@@ -278,7 +278,7 @@ impl<'a> Planner<'a> {
     }
 
     /// A renamed resource takes its port or route from the one that this apply prunes.
-    fn displaced<K: Rules>(&self, spec: &K::Spec) -> Option<orchestrator_state::Command> {
+    fn displaced<K: Rules>(&self, spec: &K::Spec) -> Option<orchestrator_state::Change> {
         let request = self.request;
         self.look(|state| {
             let (old, command) = K::displaced(state, spec)?;

@@ -57,11 +57,6 @@ impl ApiError {
     pub fn internal(why: impl Display) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, why)
     }
-
-    /// Whether the operation may have taken effect despite the error.
-    pub(super) fn is_indeterminate(&self) -> bool {
-        self.status == StatusCode::SERVICE_UNAVAILABLE
-    }
 }
 
 impl From<ClientError> for ApiError {
@@ -100,7 +95,15 @@ impl From<StepError> for ApiError {
     fn from(error: StepError) -> Self {
         match error {
             StepError::Cluster(error) => error.into(),
-            error => Self::internal(error),
+            StepError::Disk(error) => error.into(),
+            StepError::Storage(error) => error.into(),
+            StepError::NotFound(why) => Self::not_found(why),
+            StepError::Invalid(why) => Self::invalid(why),
+            StepError::Unavailable(why) => Self::unavailable(why),
+            StepError::Vmm(_)
+            | StepError::Lacks(_)
+            | StepError::Launch(_)
+            | StepError::Conflict(_) => Self::conflict(error),
         }
     }
 }
@@ -165,9 +168,10 @@ fn code_of(why: &Refused) -> ErrorCode {
         | Refused::Resource(
             E::TooMany(..) | E::TooManyAliases(_) | E::OverShare(..) | E::NoAddress(_),
         ) => ErrorCode::LimitReached,
-        Refused::Stale(_) | Refused::Resource(E::Outdated | E::Locked(_) | E::Deploying(_)) => {
-            ErrorCode::ConcurrentChange
-        }
+        Refused::Stale(_)
+        | Refused::Resource(
+            E::Outdated | E::Busy(..) | E::Interrupted | E::Locked(_) | E::Deploying(_),
+        ) => ErrorCode::ConcurrentChange,
         Refused::Resource(E::OverQuota(..)) => ErrorCode::QuotaExceeded,
         Refused::Resource(E::Owned(..)) => ErrorCode::OwnedByOther,
         Refused::Resource(E::Ambiguous(..)) => ErrorCode::AmbiguousName,

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::{ApiError, Node, Result};
 use orchestrator_runtime::tasks;
 use orchestrator_runtime::tasks::Task;
-use orchestrator_state::{Command, Done, Kind, OperationsChange};
+use orchestrator_state::{AutomationChange, Change, Done, Kind};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const INTERVAL_S: u32 = 60;
@@ -25,10 +25,10 @@ const APPLY_WAIT_MAX: Duration = Duration::from_secs(3600);
 impl Node {
     pub async fn change_operations(
         &self,
-        change: OperationsChange,
+        change: AutomationChange,
         options: &Options,
     ) -> Result<Done> {
-        self.propose(Command::Operations(change), options).await
+        self.propose(Change::Automation(change), options).await
     }
 
     /// A node that loses the leadership stops its syncs.
@@ -38,10 +38,10 @@ impl Node {
             let is_leader = self.cluster.is_leader();
             let wanted = self.cluster.known().look(|state| {
                 state
-                    .operations
+                    .automation
                     .git
                     .keys()
-                    .filter(|_| is_leader && !state.operations.is_fenced)
+                    .filter(|_| is_leader && !state.automation.is_fenced)
                     .cloned()
                     .collect()
             });
@@ -64,7 +64,7 @@ impl Node {
             .read(|state| {
                 state
                     .require(Kind::Gitops, &source)
-                    .map(|()| state.operations.git[&source].sync.head.clone())
+                    .map(|()| state.automation.git[&source].sync.head.clone())
             })
             .await??;
         let commit = head.filter(|it| prefix.len() >= 7 && it.starts_with(prefix)).ok_or_else(|| ApiError::conflict(format!("that is not the newest commit; give at least 7 digits of the head that `blixard gitops status {source}` shows")))?;
@@ -97,7 +97,7 @@ impl Node {
         while let Some(status) = self
             .cluster
             .known()
-            .look(|state| state.operations.git.get(&name).cloned())
+            .look(|state| state.automation.git.get(&name).cloned())
         {
             if Instant::now() >= due || status.requested > status.sync.handled {
                 let mut sync = self
@@ -126,7 +126,7 @@ impl Node {
                 }
                 if sync != status.sync {
                     self.change_operations(
-                        OperationsChange::GitSynced(name.clone(), Box::new(sync)),
+                        AutomationChange::GitSynced(name.clone(), Box::new(sync)),
                         &Options::default(),
                     )
                     .await

@@ -9,16 +9,34 @@ use orchestrator_cluster::raft::{AskError, Cluster};
 use orchestrator_node::agent::guard::with_drift;
 use orchestrator_node::agent::plan::LEASE;
 use orchestrator_state::scheduler::reconcile;
-use orchestrator_state::{Change, Command, HealthChange, Refused, State};
+use orchestrator_state::{Change, HealthChange, NodeChange, Refused, State, VmChange};
 
 /// A learner that has not finished joining is removed after this much silence. It may join again.
 const COMING_MAX: Duration = Duration::from_secs(10 * 60);
+/// Each attempt interrupts the cluster for a moment, and a node that lags behind cannot win.
+const CAMPAIGN_INTERVAL: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Runs the control loops whenever this node is the leader. Returns when Raft stops; the daemon reports the cause.
 pub async fn lead(cluster: &Cluster) {
     // Separate loops, so that a membership change waiting for a node does not delay VMs.
-    tokio::join!(decide(cluster), preside(cluster));
+    tokio::join!(decide(cluster), preside(cluster), succeed(cluster));
+}
+
+/// Takes the leadership from a drained node, so that its shutdown needs no election.
+async fn succeed(cluster: &Cluster) {
+    let mut next_campaign = Instant::now();
+    while cluster.ended().is_none() {
+        tokio::time::sleep(LOOK_EVERY).await;
+        if Instant::now() >= next_campaign
+            && cluster.is_successor()
+            && cluster.cut_off_for() < LOOK_EVERY
+        {
+            tracing::info!("taking over the leadership from a drained node");
+            cluster.campaign().await;
+            next_campaign = Instant::now() + CAMPAIGN_INTERVAL;
+        }
+    }
 }
 
 /// Commits node liveness changes and the reconciler's commands.
@@ -38,7 +56,7 @@ async fn decide(cluster: &Cluster) {
                 .chain(missing(cluster, &mut last))
             {
                 // Recheck: earlier commands may have waited long for a quorum, and the node may be back.
-                if let Change::Command(Command::Evict { node, .. }) = command
+                if let Change::Vm(VmChange::Evict { node, .. }) = command
                     && !cluster
                         .known()
                         .look(|state| is_silent(cluster, state, node, since))
@@ -72,9 +90,9 @@ fn missing(cluster: &Cluster, last: &mut Option<Name>) -> Vec<Change> {
             Vec::from_iter(commands.map(|it| reconcile::with_reason(state, warmth, it)))
         });
         commands.extend(state.rollout_commands(now_ms));
-        let rewind = state.is_ahead_of(now_ms).then_some(Change::REWIND);
+        let rewind = state.is_ahead_of(now_ms).then_some(Change::Rewind);
         let evacuations = reconcile::evacuations(state).map(Change::from);
-        let commands = commands.into_iter().map(Change::from);
+
         rewind
             .into_iter()
             .chain(evacuations)
@@ -137,7 +155,7 @@ fn heard(cluster: &Cluster, leads_since: Instant) -> Vec<Change> {
                 && cluster
                     .unheard_since_outage(node)
                     .is_some_and(|it| it < wait);
-            let hear = (is_lost != known.is_lost).then_some(Command::Hear { node, is_lost });
+            let hear = (is_lost != known.is_lost).then_some(NodeChange::Hear { node, is_lost });
             // One at a time, so that neither a failed `Await` nor a returned node's end of the wait starts a failover.
             changes.extend(match hear {
                 Some(hear) if !is_lost || is_awaited == was_awaited => Some(hear.into()),
@@ -163,16 +181,17 @@ fn is_silent(cluster: &Cluster, state: &State, node: NodeId, leads_since: Instan
 }
 
 fn log_failover(change: &Change) {
-    let Change::Command(command) = change else {
-        return;
-    };
-    match command {
-        Command::Hear {
+    match change {
+        Change::Node(NodeChange::Hear {
             node,
             is_lost: true,
-        } => tracing::warn!(%node, "node lost: no heartbeat"),
-        Command::Hear { node, .. } => tracing::info!(%node, "node is reachable again"),
-        Command::Evict { vm, node } => tracing::warn!(%vm, %node, "failing over from a lost node"),
+        }) => tracing::warn!(%node, "node lost: no heartbeat"),
+        Change::Node(NodeChange::Hear { node, .. }) => {
+            tracing::info!(%node, "node is reachable again");
+        }
+        Change::Vm(VmChange::Evict { vm, node }) => {
+            tracing::warn!(%vm, %node, "failing over from a lost node");
+        }
         _ => {}
     }
 }

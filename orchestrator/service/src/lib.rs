@@ -17,6 +17,8 @@ mod error;
 mod gitops;
 pub mod leader;
 mod listing;
+pub mod name_locks;
+mod peer;
 mod recovery;
 mod reports;
 pub mod resources;
@@ -28,8 +30,7 @@ mod views;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use blixard_api::client::Client;
-use blixard_api::model::{Name, NodeId};
+use blixard_api::model::Name;
 use blixard_api::requests::Options;
 use hyper::StatusCode;
 use tokio::sync::watch;
@@ -41,7 +42,9 @@ pub use listing::{ListOptions, Page};
 use orchestrator_cluster::identity::Identity;
 use orchestrator_cluster::raft::Cluster;
 use orchestrator_node::ceph::Volumes;
-use orchestrator_state::{Command, Done, Refused, State, Vm};
+use orchestrator_node::operations::{Operations, Outcome, Task};
+use orchestrator_node::snapshots::Snapshots;
+use orchestrator_state::{Change, Done, Refused, State, Vm};
 use orchestrator_vmm::drivers::Drivers;
 pub use recovery::backups::VmBackup;
 pub use resources::ingress::certified_key;
@@ -72,7 +75,9 @@ pub struct Node<H = Drivers, S = Volumes> {
     pub nix: orchestrator_node::storage::nix::NixCache,
     pub functions: FunctionService,
     pub overlay: orchestrator_network::Overlay,
-    pub holds: orchestrator_node::agent::holds::Holds,
+    /// Hands tasks to this node's agent.
+    pub operations: Operations,
+    pub name_locks: name_locks::NameLocks,
     pub guests: orchestrator_node::guest::Guests,
     /// Uploads are spooled on this directory's filesystem.
     pub images_dir: std::path::PathBuf,
@@ -95,22 +100,25 @@ impl<H, S> Node<H, S> {
         Ok(self.cluster.current().await?.look(read))
     }
 
-    pub async fn propose(&self, command: Command, options: &Options) -> Result<Done> {
+    pub async fn propose(&self, command: impl Into<Change>, options: &Options) -> Result<Done> {
         Ok(self
             .cluster
-            .ask(options.request_id.clone(), command)
+            .commit(options.request_id.clone(), command)
             .await?)
     }
 
-    /// Releases a lock in the cluster state. It retries until there is a quorum, because no other node would release it.
-    async fn propose_release(&self, id: String, command: Command) -> Result<Done> {
-        loop {
-            match self.cluster.ask(Some(id.clone()), command.clone()).await {
-                Err(orchestrator_cluster::raft::AskError::Unavailable(_)) => {
-                    tokio::time::sleep(READY_WAIT_MAX).await;
-                }
-                outcome => return Ok(outcome?),
-            }
+    /// Has this node's agent run a task, and waits for it.
+    async fn run_task(&self, vm: &Name, task: Task, options: &Options) -> Result<Outcome> {
+        Ok(self
+            .operations
+            .run(&self.cluster, vm, task, options.request_id.clone())
+            .await?)
+    }
+
+    fn snapshots(&self) -> Snapshots<'_, S> {
+        Snapshots {
+            cluster: &self.cluster,
+            disks: &self.disks,
         }
     }
 
@@ -143,12 +151,6 @@ impl<H, S> Node<H, S> {
     async fn find_vm(&self, name: &Name) -> Result<Vm> {
         let vm = self.read(|state| state.vms.get(name).cloned()).await?;
         Ok(vm.ok_or_else(|| Refused::NoVm(name.clone()))?)
-    }
-
-    /// A client for `node`, if the request has to be forwarded there.
-    fn forward_to(&self, node: Option<NodeId>, options: &Options) -> Result<Option<Client>> {
-        let other = node.filter(|it| *it != self.cluster.me && !options.passed_on);
-        Ok(other.map(|it| self.cluster.client(it)).transpose()?)
     }
 }
 

@@ -37,7 +37,7 @@ use super::apply::{Planner, Step};
 use super::{ApiError, Caller, ListOptions, Node, Page, Result, admission};
 use diff::Diff;
 use names::{Link, Localizer, Visit};
-use orchestrator_state::{Command, Done, Footprint, Kind, State};
+use orchestrator_state::{Change, Done, Footprint, Kind, State};
 pub use write::IfExists;
 pub(super) use write::{authorize, parse, resolve};
 
@@ -58,20 +58,8 @@ pub trait Rules: Stored + Sized {
     /// The spec of the resource as it is.
     fn current(state: &State, key: &Name) -> Option<Self::Spec>;
 
-    /// The commands that record the spec. A dry run applies them to a copy of the state.
-    fn commands(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Command>>;
-
-    /// A kind that is newer than the released [`Command`] records its spec with these instead.
-    fn changes(
-        state: &State,
-        spec: Self::Spec,
-        host: &Host,
-    ) -> Result<Vec<orchestrator_state::Change>> {
-        Ok(Self::commands(state, spec, host)?
-            .into_iter()
-            .map(Into::into)
-            .collect())
-    }
+    /// The changes that record the spec. A dry run applies them to a copy of the state.
+    fn changes(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Change>>;
 
     fn delete(
         node: &Node,
@@ -119,7 +107,7 @@ pub trait Rules: Stored + Sized {
     }
 
     /// Another resource of this kind that has the spec's port or route, and the command that frees it.
-    fn displaced(_state: &State, _spec: &Self::Spec) -> Option<(Name, Command)> {
+    fn displaced(_state: &State, _spec: &Self::Spec) -> Option<(Name, Change)> {
         None
     }
 

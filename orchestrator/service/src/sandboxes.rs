@@ -11,13 +11,12 @@ use blixard_api::access::default_namespace;
 use blixard_api::egress::{Destination, Egress};
 use blixard_api::model::Name;
 use blixard_api::requests::{Options, SetState};
-use hyper::Method;
 
 use super::{ApiError, Caller, Node, Result};
 pub use build::{Build, name_and_tags};
 pub use fork::Offshoot;
 use orchestrator_state::{
-    Change, Command, Define, Kind, Phase, Role, Sandbox, SandboxChange, TEMPLATE_SNAPSHOT, Vm,
+    Change, Define, Kind, Phase, Role, Sandbox, SandboxChange, TEMPLATE_SNAPSHOT, Vm, VmChange,
     Wanted,
 };
 pub use recipe::wait_for_port;
@@ -56,7 +55,7 @@ impl Node {
         template: &Vm,
         (mut sandbox, egress): (Box<Sandbox>, Egress),
     ) -> Result<()> {
-        let _hold = self.holds.acquire(&id.numbered(0)).await;
+        let _lock = self.name_locks.acquire(id).await;
         if let Ok((vm, _)) = self.find_sandbox(caller, id.as_str()) {
             return self.resume_sandbox(&vm, sandbox.timeout_s, true).await;
         }
@@ -118,7 +117,7 @@ impl Node {
             self.check_room(&vm.definition())?;
         }
         if vm.wanted == Wanted::Suspended && !keeps_memory {
-            self.commit(Command::Restart {
+            self.commit(VmChange::Restart {
                 vm: key.clone(),
                 at_once: true,
                 next: None,
@@ -130,7 +129,7 @@ impl Node {
                 self.wait_for_vm(key, |it| it.placement.is_none() || !it.is_paused())
                     .await?;
             }
-            self.commit(Command::Want {
+            self.commit(VmChange::Want {
                 vm: key.clone(),
                 wanted: Wanted::Running,
                 at_once: false,
@@ -152,7 +151,7 @@ impl Node {
                     Wanted::Asleep
                 };
                 // If this fails, the sandbox's expiry pauses it.
-                self.commit(Command::Want {
+                self.commit(VmChange::Want {
                     vm: key.clone(),
                     wanted,
                     at_once: false,
@@ -220,7 +219,7 @@ impl Node {
     pub async fn set_sandbox_egress(&self, vm: &Vm, egress: Egress) -> Result<()> {
         let mut definition = vm.definition();
         definition.settings.egress = Some(isolated(egress)?);
-        self.commit(Command::define(definition, Define::Change))
+        self.commit(VmChange::define(definition, Define::Change))
             .await?;
         self.enforced_egress(&vm.spec.name, &Options::default())
             .await
@@ -231,13 +230,7 @@ impl Node {
     pub async fn enforced_egress(&self, key: &Name, options: &Options) -> Result<Egress> {
         let vm = Box::new(self.find_vm(key).await?);
         if let Some(other) = self.forward_to(vm.placement.map(|it| it.node), options)? {
-            return Ok(other
-                .ask(
-                    Method::GET,
-                    &format!("/v1/vms/{key}/egress?passed_on=true"),
-                    None,
-                )
-                .await?);
+            return other.get(&format!("/v1/vms/{key}/egress")).await;
         }
         let policy = vm.guest.settings.egress;
         match self.overlay.egress().sync().await {

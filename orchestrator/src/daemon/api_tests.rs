@@ -1,4 +1,4 @@
-//! The whole API in one process: the real routes, gateway, service and Raft, with no agent and an empty GlideFS.
+//! The whole API in one process: the real routes, gateway, service and Raft, with no VMs and an empty GlideFS.
 
 mod apply;
 mod kinds;
@@ -59,7 +59,7 @@ impl Api {
     async fn commit(&self, change: Value) {
         self.node
             .cluster
-            .submit(None, Change::try_from(change).unwrap())
+            .submit(None, serde_json::from_value::<Change>(change).unwrap())
             .await
             .unwrap();
     }
@@ -146,6 +146,7 @@ async fn assemble(data: &Path) -> Node {
     };
     let node = parts.assemble(&config, data).await.unwrap();
     node.is_ready.send_replace(true);
+    tokio::spawn(assembly::run_tasks(&node));
     node
 }
 

@@ -11,8 +11,12 @@ use tokio::sync::watch;
 use super::{NodeError, folder_error, functions};
 use orchestrator_cluster::identity::Identity;
 use orchestrator_cluster::raft::Cluster;
+use orchestrator_node::agent::Agent;
+use orchestrator_node::ceph::Volumes;
+use orchestrator_node::operations::Operations;
 use orchestrator_node::storage::GlideFs;
 use orchestrator_service::Node;
+use orchestrator_service::name_locks::NameLocks;
 use orchestrator_vmm::drivers::Drivers;
 use orchestrator_vmm::qemu::Qemu;
 
@@ -54,7 +58,7 @@ impl NodeParts {
             )
             .await?,
             hypervisor,
-            disks: orchestrator_node::ceph::Volumes::new(disks, cluster.clone(), data),
+            disks: Volumes::new(disks, cluster.clone(), data),
             cluster,
             config: Arc::new(Config {
                 data_dir: data.to_owned(),
@@ -65,7 +69,8 @@ impl NodeParts {
                 .or(config.listen.map(|it| it.ip()))
                 .unwrap_or(Ipv4Addr::LOCALHOST.into()),
             consoles: orchestrator_service::Consoles::default(),
-            holds: orchestrator_node::agent::holds::Holds::default(),
+            operations: Operations::default(),
+            name_locks: NameLocks::default(),
             overlay,
             guests: orchestrator_node::guest::Guests::default(),
             is_ready: watch::Sender::new(false),
@@ -76,6 +81,28 @@ impl NodeParts {
     }
 }
 
+/// The agent that runs this node's VMs and the tasks of its service.
+pub(super) fn agent(node: &Node) -> Agent<Drivers, Volumes> {
+    let mut agent = Agent::new(
+        node.cluster.clone(),
+        node.hypervisor.clone(),
+        node.disks.clone(),
+        &node.config.data_dir,
+    );
+    agent.operations = node.operations.clone();
+    agent.guests = node.guests.clone();
+    agent.overlay = node.overlay.clone();
+    agent.uefi_firmware.clone_from(&node.config.uefi_firmware);
+    agent.nix = node.nix.clone();
+    agent
+}
+
+/// Runs the agent's tasks on a thread of their own, because the agent's loop cannot move between threads.
+pub(super) fn run_tasks(node: &Node) -> impl Future<Output = std::io::Result<()>> + use<> {
+    let agent = agent(node);
+    orchestrator_runtime::tasks::on_thread("tasks", move || async move { agent.run_tasks().await })
+}
+
 /// Serves the API with the default configuration, for a program that runs the rest of the node itself. The data directory
 /// is the parent of the hypervisor's log directory.
 pub async fn serve(listener: UnixListener, parts: NodeParts) {
@@ -83,7 +110,11 @@ pub async fn serve(listener: UnixListener, parts: NodeParts) {
     match parts.assemble(&Config::default(), &data).await {
         Ok(node) => {
             node.is_ready.send_replace(true);
-            orchestrator_server::serve(listener, node).await;
+            let tasks = run_tasks(&node);
+            tokio::select! {
+                () = orchestrator_server::serve(listener, node) => {}
+                Err(error) = tasks => tracing::error!(%error, "cannot start the thread for snapshots and forks; check the process limits"),
+            }
         }
         Err(error) => tracing::error!(%error, "cannot start the API server"),
     }

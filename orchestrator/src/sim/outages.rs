@@ -252,3 +252,29 @@ fn forwarded_requests_follow_a_new_leader() {
         play.net.cut(&[]);
     });
 }
+
+#[test]
+fn a_drained_leader_hands_over_and_its_shutdown_interrupts_nothing() {
+    let (wrong, _) = play_script(0, Planted::Nothing, async |play| {
+        play.stage.set_latency(Some(20));
+        play.set_up().await;
+        let leader = play.able().voters().1.unwrap();
+        assert!(
+            play.ask(Command::Drain {
+                node: leader,
+                is_draining: true
+            })
+            .await
+        );
+        play.wait(30, &[]).await;
+        let successor = play.able().voters().1.unwrap();
+        assert_ne!(successor, leader);
+        play.switch_off(leader).await;
+        let began = Instant::now();
+        assert!(play.ask(want(machine(0).name, Wanted::Running)).await);
+        assert!(began.elapsed() < Duration::from_millis(500));
+        assert_eq!(play.able().voters().1, Some(successor));
+        play.heal().await;
+    });
+    assert_eq!(wrong, [""; 0]);
+}

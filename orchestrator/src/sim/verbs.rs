@@ -146,7 +146,8 @@ async fn service(cluster: Cluster, here: Here, directory: &std::path::Path) -> S
         ports_on: std::net::Ipv4Addr::LOCALHOST.into(),
         consoles: service::Consoles::default(),
         overlay: Default::default(),
-        holds: Default::default(),
+        operations: Default::default(),
+        name_locks: Default::default(),
         guests: Default::default(),
         is_ready: tokio::sync::watch::Sender::new(true),
     }

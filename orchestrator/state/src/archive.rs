@@ -177,6 +177,8 @@ struct SavedVm {
     /// The VM's hot-plug slots when its memory was saved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     slots: Option<Vec<u8>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    devices: Option<crate::DeviceSet>,
     /// The VM's CPU when its memory was saved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cpu: Option<usize>,
@@ -332,6 +334,7 @@ impl State {
                     .map(save)
                     .collect(),
                 slots: vm.guest.slots.clone().filter(|_| memory.is_some()),
+                devices: vm.guest.devices.filter(|_| memory.is_some()),
                 cpu: vm.guest.cpu.filter(|_| memory.is_some()),
                 memory: memory.map(|it| (it, vm.guest.hardware.clone())),
             })),

@@ -1,23 +1,16 @@
-//! The replicated state machine: one value, identical on every node, changed only by log entries ([`State::apply`]). Pure.
-//!
-//! ```text
-//!            place                    report                      report
-//! Waiting ──────────► Starting ─────────────► Running ──► Stopping ─────► Stopped, Asleep, Suspended (on no node)
-//!    ▲                   │ ▲                     │                              │
-//!    │                   ▼ │                     ▼ the guest powered itself off │
-//!    │                  Failed                Stopped                           │
-//!    └──────────────────────────── wanted: running ──────────────────────────── ┘
-//! ```
+//! The replicated state machine: one value, identical on every node, changed only by log entries ([`State::apply_entry`]). Pure.
 //!
 //! A command that is retried with the same ID returns its original outcome (protocol rule 38). Requests carry their
 //! timestamps, so replaying a log always gives the same state.
 //!
 //! This crate is internal to `blixardd`, and is not an API. The `orchestrator` crate has the released paths.
 
+mod apply;
 mod archive;
 mod events;
 mod index;
 mod nodes;
+mod operations;
 mod resources;
 mod rewind;
 pub mod scheduler;
@@ -41,7 +34,8 @@ use blixard_api::network::{IngressSpec, ServiceSpec};
 use index::Index;
 pub use nodes::health::HealthChange;
 pub use nodes::keys::{KeyChange, RotationPhase};
-pub use resources::automation::OperationsChange;
+pub use operations::{ForkedVolume, Operation, OperationChange, OperationKind};
+pub use resources::automation::AutomationChange;
 pub use resources::ceph::Assignment;
 pub use resources::ceph::{CephAccess, CephChange};
 pub use resources::deployments::{DeploymentChange, RolloutStep};
@@ -63,10 +57,11 @@ pub use tenancy::quotas::mb_from_gb;
 pub use tenancy::usage::UsageChange;
 pub use vm::checkpoints::{Checkpoint, CheckpointChange};
 pub use vm::failover::{Cause, FailoverChange};
+pub use vm::guest::DeviceSet;
 pub use vm::guest::{Guest, GuestReport};
 pub use vm::live::{Grouping, LiveChange};
 pub use vm::sandboxes::{Role, Sandbox, SandboxChange, TEMPLATE_SNAPSHOT, Template};
-pub use wire::change::{Change, Entry};
+pub use wire::change::{Change, Entry, NodeChange, VmChange};
 pub use wire::command::Define;
 pub use wire::command::{Command, Found, Moving, Request};
 pub use wire::refusal::{Refused, ResourceError};
@@ -138,8 +133,8 @@ pub struct State {
     pub keys: Box<nodes::keys::Keys>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub tenancy: Box<tenancy::namespaces::Tenancy>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub operations: Box<resources::automation::Operations>,
+    #[serde(default, rename = "operations", skip_serializing_if = "is_default")]
+    pub automation: Box<resources::automation::Automation>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub deployments: BTreeMap<Name, resources::deployments::Deployment>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -164,6 +159,13 @@ pub struct State {
     /// The resources that clients deleted last, oldest first.
     #[serde(default, skip_serializing_if = "is_default")]
     deletions: VecDeque<tenancy::names::Deletion>,
+    /// The operations in progress, by ID.
+    #[serde(
+        default,
+        rename = "pending_operations",
+        skip_serializing_if = "is_default"
+    )]
+    pub operations: BTreeMap<String, Operation>,
     #[serde(skip)]
     index: Index,
     #[serde(skip)]
@@ -352,7 +354,8 @@ impl Default for State {
             ceph: Box::default(),
             keys: Box::default(),
             tenancy: Box::default(),
-            operations: Box::default(),
+            automation: Box::default(),
+            operations: BTreeMap::new(),
             deployments: BTreeMap::new(),
             forgotten: wire::request_ids::Forgotten::default(),
             health: Box::default(),
@@ -370,212 +373,6 @@ impl Default for State {
 }
 
 impl State {
-    /// Applies a request. The state changes only here and in `apply_entry`.
-    pub fn apply(&mut self, request: &Request) -> Outcome {
-        self.once(request.id.as_ref(), request.at_ms, |state| {
-            state.run(&request.command, request.at_ms)
-        })
-    }
-
-    pub fn apply_entry(&mut self, entry: &Entry) -> Outcome {
-        let outcome = self.once(entry.id.as_ref(), entry.at_ms, |state| {
-            match &entry.command {
-                Change::Command(command) => state.run(command, entry.at_ms),
-                Change::Added(added) => state.run_added(added, entry.at_ms),
-            }
-        });
-        debug_assert!(
-            self.vms.len() > CHECKED_VMS_MAX || *self.totals == self.recount(),
-            "{entry:?}"
-        );
-        outcome
-    }
-
-    /// Makes a change, unless its ID already has an outcome.
-    fn once(
-        &mut self,
-        id: Option<&String>,
-        at_ms: u64,
-        change: impl FnOnce(&mut Self) -> Result<(), Refused>,
-    ) -> Outcome {
-        if let Some(outcome) = id.and_then(|id| self.answered(id)) {
-            return outcome;
-        }
-        self.revision += 1;
-        if self.schema >= 10 {
-            self.latest_ms = self.latest_ms.max(at_ms);
-        }
-        let schema = self.schema;
-        let outcome = change(self).map(|()| Done {
-            revision: self.revision,
-        });
-        if self.schema != schema {
-            self.rebuild_indexes();
-        }
-
-        if let Some(id) = id {
-            self.answers.push_back((id.clone(), outcome.clone()));
-            if self.answers.len() > ANSWERS_MAX
-                && let Some((id, _)) = self.answers.pop_front()
-                && self.schema >= 9
-            {
-                self.forgotten.insert(&id, at_ms);
-            }
-        }
-        outcome
-    }
-
-    fn run(&mut self, command: &Command, at_ms: u64) -> Result<(), Refused> {
-        let (vm, node) = command.about();
-        if let Some(vm) = vm {
-            return self.reindexing(vm, |state| state.change(command, at_ms));
-        }
-        if let Some(node) = node {
-            self.index.leave_node(&self.nodes, node);
-        }
-        let outcome = self.change(command, at_ms);
-        if let Some(node) = node {
-            self.index.enter_node(&self.nodes, node);
-            self.take_back(node, at_ms);
-        }
-        outcome
-    }
-
-    #[expect(clippy::too_many_lines, reason = "one arm per command")]
-    fn change(&mut self, command: &Command, at_ms: u64) -> Result<(), Refused> {
-        self.check_fence(command)?;
-        self.check_shares(command)?;
-        match command {
-            Command::Join {
-                node,
-                name,
-                resources,
-                labels,
-                taints,
-                schema,
-            } => {
-                self.join(
-                    *node,
-                    Node {
-                        schema: *schema,
-                        name: name.clone(),
-                        resources: *resources,
-                        labels: labels.clone(),
-                        taints: taints.clone(),
-                        is_lost: false,
-                        is_draining: false,
-                        maintenance_s: None,
-                    },
-                );
-                Ok(())
-            }
-            Command::Maintain { node, window_s } => self.maintain(*node, *window_s, at_ms),
-            Command::ClaimDisk {
-                vm,
-                generation,
-                disk,
-                is_claimed,
-            } => self.claim_disk(vm, *generation, disk, *is_claimed),
-            Command::Image(change) => self.change_image(change, at_ms),
-            Command::Network(change) => Ok(self.change_network(change)?),
-            Command::Function(change) => {
-                self.check_aliased_quota(change)?;
-                self.change_function(change, at_ms)
-            }
-            Command::Advertise { node, platform } => {
-                self.nodes.get(node).ok_or(Refused::NoNode(*node))?;
-                self.platforms.insert(*node, platform.clone());
-                Ok(())
-            }
-            Command::TrustNixKey(key) => {
-                self.nix_keys.insert(key.clone());
-                Ok(())
-            }
-            Command::Ceph(change) => self.change_ceph(change),
-            Command::Keys(change) => Ok(self.change_keys(change)?),
-            Command::Tenancy(change) => Ok(self.change_tenancy(change, at_ms)?),
-            Command::Operations(OperationsChange::Place { vm, node, reason }) => {
-                self.place(vm, *node, Some(reason), at_ms)
-            }
-            Command::Operations(change) => Ok(self.change_operations(change, at_ms)?),
-            Command::Deployment(change) => self.change_deployment(change, at_ms),
-            Command::Grant(change) => self.change_grant(change),
-            Command::ForkMemory {
-                vm,
-                source,
-                changed,
-                memory,
-            } => self.fork_memory(vm, source, *changed, memory, at_ms),
-            Command::Route(change) => self.change_route(change),
-            Command::Volume(change) => self.change_volume(change, at_ms),
-            Command::Guest {
-                vm,
-                generation,
-                report,
-            } => self.report_guest(vm, *generation, report, at_ms),
-            Command::Define { vm, how } => match how {
-                Define::Create => self.create(vm, at_ms),
-                Define::Fork => self.create_fork(vm, at_ms),
-                Define::Change => self.change_spec(vm, at_ms),
-                Define::Restart { at_once } => {
-                    self.restart(&vm.spec.name, *at_once, Some(vm), at_ms)
-                }
-            },
-            Command::CreateFork { spec } => self.create_fork(&spec.clone().into(), at_ms),
-            Command::DeleteKeepingDisks { vm } => self.delete_keeping_disks(vm, at_ms),
-            Command::Warn { vm, what } => {
-                self.event_verbatim(vm, at_ms, what.chars().take(NOTE_CHARS_MAX).collect());
-                Ok(())
-            }
-            Command::Invite { hash, until_ms } => self.invite(hash, *until_ms, at_ms),
-            Command::Admit { hash, node } => self.admit(hash, *node, at_ms),
-            Command::Leave { node } => self.leave(*node, at_ms),
-            Command::Drain { node, is_draining } => self.drain(*node, *is_draining, at_ms),
-            Command::Hear { node, is_lost } => self.hear(*node, *is_lost, at_ms),
-            Command::Create { spec } => self.create(&spec.clone().into(), at_ms),
-            Command::Change { spec } => self.change_spec(&spec.clone().into(), at_ms),
-            Command::Want {
-                vm,
-                wanted,
-                at_once,
-            } => self.want(vm, *wanted, *at_once, at_ms),
-            Command::Restart { vm, at_once, next } => {
-                let next = next.as_deref().cloned().map(Into::into);
-                self.restart(vm, *at_once, next.as_ref(), at_ms)
-            }
-            Command::Rest { vm, generation } => self.rest(vm, *generation, at_ms),
-            Command::Wake { vm } => self.wake(vm, at_ms),
-            Command::Keep {
-                vm,
-                generation,
-                memory,
-            } => self.keep(vm, *generation, memory),
-            Command::Recall { vm, generation } => self.recall(vm, *generation),
-            Command::Place { vm, node } => self.place(vm, *node, None, at_ms),
-            Command::Migrate {
-                vm,
-                node,
-                downtime_max_ms,
-            } => self.migrate(vm, *node, *downtime_max_ms, at_ms),
-            Command::Moving {
-                vm,
-                generation,
-                step,
-            } => self.moving(vm, *generation, step, at_ms),
-            Command::Evict { vm, node } => self.evict(vm, *node, at_ms),
-            Command::Report {
-                vm,
-                generation,
-                found,
-            } => self.report(vm, *generation, found, at_ms),
-            Command::Note {
-                vm,
-                generation,
-                what,
-            } => self.note(vm, *generation, what, at_ms),
-        }
-    }
-
     /// The sorted keys of one resource kind, starting at `from`.
     pub fn keys<'a>(&'a self, kind: Kind, from: Bound<&Name>) -> resources::kind::Keys<'a> {
         use resources::kind::{keys_of, merged, sorted};
@@ -598,8 +395,8 @@ impl State {
                 sorted([&*tenancy::namespaces::DEFAULT], from),
             ),
             Kind::Token => sorted(self.tenancy.tokens.values().map(|it| &it.name), from),
-            Kind::Gitops => keys_of(&self.operations.git, from),
-            Kind::Backup => keys_of(&self.operations.backups, from),
+            Kind::Gitops => keys_of(&self.automation.git, from),
+            Kind::Backup => keys_of(&self.automation.backups, from),
         }
     }
 

@@ -118,6 +118,7 @@ impl State {
         self.revoke_keys(node);
         self.assign_node_addresses();
         self.unlock_volumes_of(node);
+        self.abort_operations_of(node);
         self.end_function_work(node);
         if self.gone.len() == GONE_MAX {
             let oldest = self.gone.iter().min_by_key(|(_, left_ms)| **left_ms);
@@ -166,6 +167,7 @@ impl State {
         let name = known.name.clone();
         if is_lost {
             self.unlock_volumes_of(node);
+            self.abort_operations_of(node);
             self.end_function_work(node);
         }
         let what = match is_lost {

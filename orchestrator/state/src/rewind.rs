@@ -23,7 +23,7 @@ impl State {
                 state.vms.get_mut(&key).map(|it| it.rewind_expiry(now_ms))
             });
         }
-        let backups = self.operations.backups.values_mut().flat_map(|it| {
+        let backups = self.automation.backups.values_mut().flat_map(|it| {
             let started_ms = it.last.as_mut().map(|it| &mut it.started_ms);
             [
                 Some(&mut it.created_ms),

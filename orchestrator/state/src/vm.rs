@@ -1,10 +1,11 @@
-//! State transitions of the VM lifecycle.
+//! Creates, changes, places and removes VMs. [`lifecycle`] decides their phases.
 
 pub(crate) mod checkpoints;
 pub(crate) mod disks;
 pub(crate) mod failover;
 pub(crate) mod guest;
 pub(crate) mod hardware;
+mod lifecycle;
 pub(crate) mod live;
 pub(crate) mod migration;
 pub(crate) mod sandboxes;
@@ -20,10 +21,12 @@ use super::{
 };
 use crate::scheduler;
 use crate::tenancy::quotas::Demand;
+pub(crate) use lifecycle::VmEvent;
 
 impl State {
     pub(super) fn create(&mut self, definition: &VmDefinition, at_ms: u64) -> Result<(), Refused> {
         self.may_create(definition)?;
+        self.check_unreserved(&definition.spec)?;
         let spec = &definition.spec;
         let mut vm = Vm::new(spec.clone(), self.revision);
         vm.images = self.resolve_images(spec);
@@ -54,6 +57,7 @@ impl State {
     ) -> Result<(), Refused> {
         let VmDefinition { spec, settings } = definition;
         self.check_shared(definition)?;
+        self.check_unreserved(spec)?;
         let vm = self.vm(&spec.name)?;
         if vm.spec == *spec && vm.guest.settings == **settings {
             return Ok(());
@@ -212,7 +216,7 @@ impl State {
             )?;
         }
         let forgets_at_once = self.schema >= 3;
-        let shows_cleanup = self.schema >= 6;
+
         let schema = self.schema;
         let vm = self.vm(name)?;
         if vm.wanted == Wanted::Deleted && wanted != Wanted::Deleted {
@@ -228,13 +232,7 @@ impl State {
             vm.unfit.clear();
         }
         if vm.wanted == wanted {
-            // A client that repeats a failed resume waits for the next attempt.
-            if schema >= 12
-                && (wanted, vm.phase) == (Wanted::Running, Phase::Failed)
-                && vm.memory.is_some()
-            {
-                vm.phase = Phase::Starting;
-            }
+            vm.handle(VmEvent::Requested(wanted), schema);
             return Ok(());
         }
         // A resume that has not used the saved memory yet can be cancelled.
@@ -245,29 +243,13 @@ impl State {
             return Err(Refused::NotRunning(name.clone()));
         }
         vm.update_expiry(wanted, schema, at_ms)?;
-        vm.wanted = wanted;
         vm.why = None;
         vm.unfit.clear();
         vm.moving = None;
         if wanted == Wanted::Running {
             vm.placement.take_if(|it| it.to_let_go);
         }
-        if vm.placement.is_some() && wanted != Wanted::Running {
-            // Set at once, so that a client that starts the VM in the meantime waits until it really runs again.
-            vm.phase = Phase::Stopping;
-        }
-        if vm.placement.is_none() {
-            vm.phase = match (wanted, vm.phase) {
-                (Wanted::Running | Wanted::Deleted, _) => Phase::Waiting,
-                // A node may still have the disks open, and must release them.
-                (Wanted::Asleep | Wanted::Suspended, _) => Phase::Waiting,
-                // A node must delete the saved memory.
-                (Wanted::Stopped, Phase::Suspended) => Phase::Waiting,
-                (Wanted::Stopped, _) if shows_cleanup && vm.needs_a_node() => Phase::Waiting,
-                (Wanted::Stopped, Phase::Asleep) => Phase::Asleep,
-                (Wanted::Stopped, _) => Phase::Stopped,
-            };
-        }
+        vm.handle(VmEvent::Requested(wanted), schema);
         let what = match wanted {
             Wanted::Running => "start requested",
             Wanted::Stopped => "stop requested",
@@ -289,6 +271,7 @@ impl State {
     ) -> Result<(), Refused> {
         if let Some(next) = next {
             self.check_shared(next)?;
+            self.check_unreserved(&next.spec)?;
         }
         let reboots_suspended = self.schema >= 6;
         let vm = self.vm(name)?;
@@ -317,16 +300,15 @@ impl State {
 
     /// Completes a pending restart, once the VM has stopped and left its node.
     pub(super) fn run_again(&mut self, name: &Name, at_ms: u64) -> Result<(), Refused> {
-        let waits_for_cleanup = self.schema >= 6;
+        let schema = self.schema;
         let vm = self.vm(name)?;
-        let is_stopping = vm.placement.is_some() || waits_for_cleanup && vm.needs_a_node();
+        let is_stopping = vm.placement.is_some() || schema >= 6 && vm.needs_a_node();
         if is_stopping || !std::mem::take(&mut vm.restarts) {
             return Ok(());
         }
         vm.evicted = None;
-        vm.wanted = Wanted::Running;
         vm.at_once = false;
-        vm.phase = Phase::Waiting;
+        vm.handle(VmEvent::Restarted, schema);
         self.become_next(name, at_ms)
     }
 
@@ -468,7 +450,9 @@ impl State {
         // No other node has touched the disks, so the old instance may continue under its old generation.
         let reclaimed = vm.evicted.filter(|it| it.node == node);
         let generation = reclaimed.map_or_else(|| self.next_generation(at_ms), |it| it.generation);
+        let schema = self.schema;
         let vm = self.vm(name)?;
+        vm.choose_devices(generation, schema);
         // The old node can still take the VM back, until the takeover begins.
         vm.evicted.take_if(|_| vm.guest.takeover.is_none());
         vm.lost_ms.take_if(|_| reclaimed.is_some());
@@ -482,10 +466,7 @@ impl State {
             generation,
             to_let_go: reclaimed.is_none() && vm.wanted != Wanted::Running,
         });
-        vm.phase = match vm.wanted {
-            Wanted::Running => Phase::Starting,
-            _ => Phase::Stopping,
-        };
+        vm.handle(VmEvent::Placed, schema);
         vm.guest.placement_reason = reason.map(Into::into);
         self.event(name, at_ms, format!("placed on {on}"));
         Ok(())
@@ -493,7 +474,7 @@ impl State {
 
     pub(super) fn evict(&mut self, name: &Name, node: NodeId, at_ms: u64) -> Result<(), Refused> {
         let is_lost = self.nodes.get(&node).is_none_or(|it| it.is_lost);
-        let keeps_time = self.schema >= 2;
+        let (keeps_time, schema) = (self.schema >= 2, self.schema);
         let (has_store_witness, keeps_writes) = (self.schema >= 6, self.schema >= 10);
         let vm = self.vm(name)?;
         // The node is reachable again, or the VM has already left it.
@@ -510,10 +491,7 @@ impl State {
         vm.placement = None;
         vm.moving = None;
         vm.lost_ms = vm.lost_ms.or(keeps_time.then_some(at_ms));
-        vm.phase = match vm.wanted {
-            Wanted::Stopped if !vm.must_fence => Phase::Stopped,
-            _ => Phase::Waiting,
-        };
+        vm.handle(VmEvent::Evicted, schema);
         let mut classes = self.vms[name].spec.disks.iter().map(|it| {
             self.ceph
                 .volumes
@@ -592,10 +570,7 @@ impl State {
                 return Ok(());
             }
         };
-        if *found == Found::PoweredOff && vm.wanted == Wanted::Running {
-            // A shutdown from inside the guest counts as a stop request.
-            vm.wanted = Wanted::Stopped;
-        }
+
         if matches!(
             found,
             Found::Running | Found::PoweredOff | Found::Stopped | Found::Asleep
@@ -611,12 +586,12 @@ impl State {
         if *found == Found::Running {
             vm.record_start(generation, schema);
         }
-        vm.phase = phase;
+        let event = match found {
+            Found::PoweredOff => VmEvent::PoweredOff,
+            _ => VmEvent::Reported(phase),
+        };
+        vm.handle(event, schema);
         vm.why.clone_from(&why);
-        if vm.needs_a_node() {
-            // The desired state changed in the meantime.
-            vm.phase = Phase::Waiting;
-        }
         let what = found.event();
         let why = why.map_or_else(String::new, |why| format!(": {why}"));
         self.event(name, at_ms, format!("{what}{why}"));
@@ -713,16 +688,5 @@ impl Vm {
     /// The node that has the VM's disks in its cache.
     pub fn disks_are_on(&self) -> Option<NodeId> {
         self.placement.map(|it| it.node).or(self.last_node)
-    }
-
-    /// Whether the scheduler must place the VM, either to run it or to clean up after it.
-    pub fn needs_a_node(&self) -> bool {
-        self.placement.is_none()
-            && match self.wanted {
-                Wanted::Running | Wanted::Deleted => true,
-                Wanted::Asleep => self.phase != Phase::Asleep,
-                Wanted::Suspended => !matches!(self.phase, Phase::Suspended | Phase::Asleep),
-                Wanted::Stopped => self.memory.is_some() || self.must_fence,
-            }
     }
 }

@@ -114,6 +114,12 @@ pub struct Devices {
     pub has_balloon: bool,
     /// The hot-plug slot of each disk after the first. Without them, all disks are fixed.
     pub slots: Option<Vec<u8>>,
+    /// The guest reseeds its random number generator when this changes.
+    pub generation_id: Option<u128>,
+    /// The disks are served outside the hypervisor's main loop.
+    pub has_io_thread: bool,
+    /// The queue pairs of the tap device, which the kernel then serves where it can. `None` is one pair, served by the hypervisor.
+    pub network_queues: Option<u32>,
 }
 
 impl Devices {

@@ -191,8 +191,8 @@ impl Qemu {
                 )));
             }
             std::fs::remove_dir_all(path).map_err(failed(path))?;
+            sandbox::remove(path);
         }
-        sandbox::sweep(&self.machines);
         std::fs::create_dir_all(&folder).map_err(failed(&folder))?;
         if spec.on_partition == OnPartition::Run {
             std::fs::write(folder.join(RUNS_ON), "").map_err(failed(&folder))?;
@@ -224,6 +224,7 @@ impl Qemu {
             accelerator: self.accelerator,
             user: sandbox::user(generation),
             version: self.version,
+            has_vhost_net: self.accelerator == Accelerator::Kvm && has_vhost_net(),
             folder: &folder,
             log: &self.log(&spec.name),
             disks: &self.disks,
@@ -400,7 +401,7 @@ impl Hypervisor for Qemu {
             tokio::time::sleep(LOOK_EVERY).await;
         }
         std::fs::remove_dir_all(&folder).map_err(failed(&folder))?;
-        sandbox::sweep(&self.machines);
+        sandbox::remove(&folder);
         Ok(())
     }
 
@@ -601,6 +602,15 @@ pub fn version(program: &str) -> (u32, u32) {
         .output();
     let said = said.map(|it| String::from_utf8_lossy(&it.stdout).into_owned());
     command_line::version(&said.unwrap_or_default()).unwrap_or_default()
+}
+
+/// Opening the device also loads its kernel module.
+fn has_vhost_net() -> bool {
+    std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/vhost-net")
+        .is_ok()
 }
 
 fn failed(path: &Path) -> impl Fn(std::io::Error) -> HypervisorError {

@@ -175,23 +175,36 @@ fn enter(its: &Path, pid: Pid) -> io::Result<()> {
     std::fs::write(its.join("cgroup.procs"), pid)
 }
 
-/// Removes the cgroups of this node's exited VMs. A cgroup that is still busy is left for the next sweep.
+/// Removes the cgroups of an exited VM. One that is still busy is left for [`sweep`].
+pub(super) fn remove(folder: &Path) {
+    for tree in trees() {
+        let cgroup = tree.join(name(folder));
+        std::fs::remove_dir(cgroup.join(FREEZER)).ok();
+        std::fs::remove_dir(cgroup).ok();
+    }
+}
+
+/// Removes the cgroups of all of this node's exited VMs.
 pub(super) fn sweep(machines: &Path) {
-    let trees = KINDS.iter().map(|kind| Path::new(CGROUPS).join(kind));
-    let trees = trees.chain([PathBuf::from(CGROUPS), Path::new(CGROUPS).join(HYBRID)]);
-    for tree in trees {
-        // Only the v1 or the v2 hierarchy exists, or neither.
-        let shares = std::fs::read_dir(tree.join(OURS));
-        for share in shares.into_iter().flatten().flatten() {
-            let share = share.path();
-            let called = share.file_name().and_then(|it| it.to_str());
-            let machine = called.and_then(|it| it.strip_suffix(&node(machines)));
-            if machine.is_some_and(|it| !machines.join(it).exists()) {
-                std::fs::remove_dir(share.join(FREEZER)).ok();
-                std::fs::remove_dir(share).ok();
-            }
+    let suffix = node(machines);
+    for cgroup in trees().flat_map(std::fs::read_dir).flatten().flatten() {
+        let name = cgroup.file_name();
+        let folder = name
+            .to_str()
+            .and_then(|it| it.strip_suffix(&suffix))
+            .map(|it| machines.join(it));
+        if let Some(folder) = folder.filter(|it| !it.exists()) {
+            remove(&folder);
         }
     }
+}
+
+/// The parents of the VMs' cgroups. Only those of v1 or of v2 exist, or none.
+fn trees() -> impl Iterator<Item = PathBuf> {
+    KINDS
+        .into_iter()
+        .chain(["", HYBRID])
+        .map(|it| Path::new(CGROUPS).join(it).join(OURS))
 }
 
 /// The cgroup name: the VM's directory name plus a node suffix.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::Types;
-use orchestrator_state::{Change, Command, Entry, OperationsChange, Outcome, State};
+use orchestrator_state::{AutomationChange, Change, Entry, Outcome, State};
 
 /// Maximum commands per Raft entry.
 const BATCH_MAX: usize = 256;
@@ -32,9 +32,7 @@ fn write_wait_max(entries: &[Entry]) -> Duration {
     entries
         .iter()
         .fold(WRITE_WAIT_MAX, |sum, it| match &it.command {
-            Change::Command(Command::Operations(OperationsChange::Restore(state))) => {
-                sum + allowance(state)
-            }
+            Change::Automation(AutomationChange::Restore(state)) => sum + allowance(state),
             _ => sum,
         })
 }
@@ -116,6 +114,7 @@ async fn write(raft: Raft<Types>, mut waiting: mpsc::Receiver<(Entry, Answer)>) 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use orchestrator_state::Command;
 
     fn golden(file: &str) -> String {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../state/src/wire/golden");
@@ -132,9 +131,9 @@ mod tests {
             }]
         };
         let state = serde_json::from_str(&golden("11.json")).unwrap();
-        assert!(write_wait_max(&entry(OperationsChange::Restore(state))) > WRITE_WAIT_MAX);
+        assert!(write_wait_max(&entry(AutomationChange::Restore(state))) > WRITE_WAIT_MAX);
         assert_eq!(
-            write_wait_max(&entry(OperationsChange::Fence)),
+            write_wait_max(&entry(AutomationChange::Fence)),
             WRITE_WAIT_MAX
         );
     }

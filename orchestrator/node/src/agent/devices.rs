@@ -10,7 +10,7 @@ use super::{Agent, StepError};
 use crate::guest::cloud_init;
 use crate::storage::Storage;
 use orchestrator_cluster::raft::{AskError, Cluster};
-use orchestrator_state::{Command, GuestReport, State, Vm};
+use orchestrator_state::{GuestReport, State, Vm, VmChange};
 use orchestrator_vmm::memory::image::Header;
 use orchestrator_vmm::memory::pager::Image;
 use orchestrator_vmm::{Devices, Hypervisor, HypervisorError, qemu};
@@ -39,7 +39,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let is_from_image = |it: &DiskSpec| vm.images.contains_key(&it.name);
         hardware.has_cloud_init_drive = vm.guest.settings.configures_guest()
             || vm.spec.disks.first().is_some_and(is_from_image);
-        let command = Command::Guest {
+        let command = VmChange::Guest {
             vm: vm.spec.name.clone(),
             generation,
             report: GuestReport::Booting(hardware.clone()),
@@ -50,7 +50,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             .known()
             .look(|state| slots == vm.slots_at_boot(state.schema));
         if hardware != vm.guest.hardware || !is_same_cpu || !has_same_slots {
-            match self.cluster.ask(None, command).await {
+            match self.cluster.commit(None, command).await {
                 // During an upgrade, the VM must be able to migrate to an older node.
                 Err(AskError::TooNew) => hardware = None,
                 recorded => drop(recorded?),
@@ -233,7 +233,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     }
 }
 
-/// The exports and slots of the VM's disks.
+/// The exports and slots of the VM's disks, and the devices that the cluster state has chosen.
 pub(super) fn disk_devices(cluster: &Cluster, vm: &Vm) -> Devices {
     let export = |disk: &DiskSpec| {
         (
@@ -244,6 +244,20 @@ pub(super) fn disk_devices(cluster: &Cluster, vm: &Vm) -> Devices {
     let mut devices = Devices::default();
     devices.exports = vm.spec.disks.iter().map(export).collect();
     devices.slots.clone_from(&vm.guest.slots);
+    if let Some(set) = vm
+        .guest
+        .devices
+        .filter(|_| !vm.guest.settings.uses_runner_driver())
+    {
+        let hash = blake3::hash(format!("{}.{}", vm.spec.name, set.placed).as_bytes());
+        devices.generation_id = hash
+            .as_bytes()
+            .first_chunk()
+            .copied()
+            .map(u128::from_le_bytes);
+        devices.has_io_thread = true;
+        devices.network_queues = Some(vm.network_queues());
+    }
     devices
 }
 

@@ -9,7 +9,7 @@ use super::{Agent, StepError};
 use crate::storage::{DiskError, Storage, has_backups};
 use orchestrator_cluster::raft::AskError;
 use orchestrator_state::Wanted;
-use orchestrator_state::{ArchiveChange, Command, Found, Kind, Vm, VolumeChange};
+use orchestrator_state::{ArchiveChange, Change, Found, Kind, Vm, VmChange, VolumeChange};
 use orchestrator_vmm::Hypervisor;
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
@@ -64,7 +64,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 let keep = VolumeChange::Keep {
                     name: disk.name.clone(),
                 };
-                self.cluster.ask(None, Command::Volume(keep)).await?;
+                self.cluster.commit(None, Change::Volume(keep)).await?;
             }
             let cut = self.open_disk(vm, &disk.name, generation).await?;
             // Before the next disk is opened, or two VMs that swap disks would each hold the group that the other needs.
@@ -92,13 +92,13 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     ) -> Result<(), StepError> {
         let name = &disk.name;
         let claim = async |is_claimed| {
-            let command = Command::ClaimDisk {
+            let command = VmChange::ClaimDisk {
                 vm: vm.spec.name.clone(),
                 generation,
                 disk: name.clone(),
                 is_claimed,
             };
-            match self.cluster.ask(None, command).await {
+            match self.cluster.commit(None, command).await {
                 // During an upgrade the disk stays unclaimed, so it outlives the VM.
                 Ok(_) | Err(AskError::TooNew) => Ok(()),
                 Err(error) => Err(error),

@@ -77,7 +77,8 @@ pub async fn guard(host: &impl Host) {
         if lease.holds_at(now) || !instances.is_empty() {
             idle_since = now;
         }
-        leases.retain(|it, _| instances.contains(it));
+        let present = std::collections::BTreeSet::from_iter(&instances);
+        leases.retain(|it, _| present.contains(it));
         let has_daemon =
             lease.holds_at(now + CONFIRM_AHEAD) && !matches!(lease, Lease::Maintenance(_));
         let (mut expired, mut confirmed, mut due) = (Vec::new(), Vec::new(), Vec::new());

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! So the state always lists every disk that the guest can write to, and a failover fences them all. After a failure at
-//! any point, [`Hotplug::restore`] makes the instance match the state again. Callers hold the VM in [`super::holds::Holds`].
+//! any point, [`Hotplug::restore`] makes the instance match the state again.
 
 use std::time::Duration;
 
@@ -126,21 +126,22 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
         outcome
     }
 
-    /// Makes the instance's disks and mounts match the cluster state.
+    /// Makes the instance's disks match the cluster state, and mounts them if the guest agent can.
     pub async fn restore(&self, joining: Option<&Name>) -> Result<(), StepError> {
         let vm = self.vm()?;
         self.plug(&vm, joining).await?;
-        match vm.guest.settings.mounts.is_empty() {
-            true => Ok(()),
-            false => {
-                self.run_in_guest(
+        if !vm.guest.settings.mounts.is_empty()
+            && let Err(error) = self
+                .run_in_guest(
                     "mount",
                     vm.guest.settings.mounts.values(),
                     OPTIONAL_AGENT_WAIT_MAX,
                 )
                 .await
-            }
+        {
+            tracing::info!(vm = %vm.spec.name, %error, "cannot check the mounts of the running VM");
         }
+        Ok(())
     }
 
     async fn detach(

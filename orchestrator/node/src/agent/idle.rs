@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use orchestrator_cluster::raft::{AskError, Cluster};
 use orchestrator_state::State;
-use orchestrator_state::{Command, Phase, Vm, Wanted};
+use orchestrator_state::{Phase, Vm, VmChange, Wanted};
 use orchestrator_vmm::{Activity, Hypervisor, Status, VmInstance};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -153,11 +153,11 @@ fn candidate(cluster: &Cluster, vm: &Vm) -> Option<(VmInstance, Duration)> {
 
 async fn rest(cluster: &Cluster, hypervisor: &impl Hypervisor, machine: VmInstance) {
     let (vm, generation) = (machine.name.clone(), machine.generation);
-    let rest = Command::Rest {
+    let rest = VmChange::Rest {
         vm: vm.clone(),
         generation,
     };
-    let rested = cluster.ask(None, rest).await;
+    let rested = cluster.commit(None, rest).await;
     // A client that connected after the last sample found the VM running, so nothing else would wake the VM for it.
     // This node accepts such clients until it has applied the command, so catch up and then check again.
     let seen = match &rested {
@@ -169,8 +169,8 @@ async fn rest(cluster: &Cluster, hypervisor: &impl Hypervisor, machine: VmInstan
     };
     let woken = match seen {
         Some(seen) if seen.connections > 0 => {
-            let wake = Command::Wake { vm: vm.clone() };
-            cluster.ask(None, wake).await.map(drop)
+            let wake = VmChange::Wake { vm: vm.clone() };
+            cluster.commit(None, wake).await.map(drop)
         }
         _ => rested.map(drop),
     };

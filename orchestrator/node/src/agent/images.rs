@@ -1,4 +1,4 @@
-//! Prepares a VM that was created from an image: resolves its disk sources, and fetches the image's kernel and initrd.
+//! Resolves the disks, kernel and initrd of a VM that was created from an image, and adds and deletes images.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -6,8 +6,12 @@ use std::path::{Path, PathBuf};
 use blixard_api::image::{Image, Part};
 
 use super::{Agent, StepError};
+use crate::operations::Operations;
 use crate::storage::{DiskError, Storage, images};
-use orchestrator_state::Vm;
+use blixard_api::model::{Generation, Name};
+use orchestrator_cluster::raft::{AskError, Cluster};
+use orchestrator_state::OperationKind;
+use orchestrator_state::{ImageChange, Vm};
 use orchestrator_vmm::Hypervisor;
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
@@ -80,4 +84,61 @@ fn save(path: &Path, data: &[u8], sha256: &str) -> io::Result<()> {
     file.write_all(data)?;
     file.sync_all()?;
     std::fs::rename(partial, path)
+}
+
+/// Adds a version that is ready once `store` has written its volumes. After a failure or a crash, the version is deleted.
+pub async fn add<E: From<AskError>>(
+    cluster: &Cluster,
+    operations: &Operations,
+    image: Image,
+    store: impl Future<Output = Result<(), E>>,
+) -> Result<(), E> {
+    let (id, mut recorder) = (image.id.clone(), operations.recorder(cluster));
+    let outcome = async {
+        recorder
+            .begin(OperationKind::Import { id: id.clone() })
+            .await?;
+        cluster.commit(None, ImageChange::Add(image)).await?;
+        store.await?;
+        recorder
+            .finish(None, vec![ImageChange::Ready { id }.into()])
+            .await?;
+        Ok(())
+    }
+    .await;
+    if outcome.is_err() {
+        recorder.undo().await;
+    }
+    outcome
+}
+
+/// Deletes an image version. It keeps the kernel and initrd for as long as a recovery point boots them.
+pub async fn purge(cluster: &Cluster, disks: &impl Storage, id: &Name) -> Result<(), StepError> {
+    cluster
+        .submit(None, ImageChange::Retire { id: id.clone() })
+        .await?;
+    let (is_shared, is_held) = cluster.known().look(|state| {
+        (
+            state.is_shared(id),
+            state.image(id).is_some_and(|it| it.is_ready),
+        )
+    });
+    for part in [Part::Disk, Part::Kernel, Part::Initrd]
+        .into_iter()
+        .filter(|it| !is_shared && (!is_held || *it == Part::Disk))
+    {
+        // A later attempt has a higher generation, so it can take over from a node that failed.
+        disks
+            .delete(
+                &part.volume(id),
+                Generation(orchestrator_runtime::clock::now_ms()),
+            )
+            .await?;
+    }
+    if !is_held {
+        cluster
+            .submit(None, ImageChange::Remove { id: id.clone() })
+            .await?;
+    }
+    Ok(())
 }

@@ -1,6 +1,4 @@
 //! Writes a VM's memory to its memory volume, for a suspend or a checkpoint, and finds the image there again.
-//!
-//! Callers hold the volume's name in [`super::holds::Holds`] while they change it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,14 +23,14 @@ const SEND_TIME: Duration = Duration::from_secs(1);
 /// Extra volume space for overhead such as device state. Unwritten space costs nothing.
 const MORE_MB: u64 = 512;
 
-pub struct MemoryVolume<'a, D> {
+pub(crate) struct MemoryVolume<'a, D> {
     pub name: Name,
     disks: &'a D,
     vm: &'a VmSpec,
 }
 
 /// During an upgrade, older nodes must be able to resume the VM.
-pub fn paging(
+pub(crate) fn paging(
     cluster: &Cluster,
     hypervisor: &impl Hypervisor,
     instance: &VmInstance,
@@ -46,7 +44,7 @@ pub fn paging(
 }
 
 impl<'a, D: Storage> MemoryVolume<'a, D> {
-    pub fn of(disks: &'a D, vm: &'a VmSpec) -> Self {
+    pub(crate) fn of(disks: &'a D, vm: &'a VmSpec) -> Self {
         Self {
             name: vm.name.of_memory(),
             disks,
@@ -55,7 +53,7 @@ impl<'a, D: Storage> MemoryVolume<'a, D> {
     }
 
     /// Does everything that need not wait for the pause.
-    pub async fn prepare(
+    pub(crate) async fn prepare(
         &self,
         cluster: &Cluster,
         paging: &Paging,
@@ -68,15 +66,7 @@ impl<'a, D: Storage> MemoryVolume<'a, D> {
             limits: None,
         };
         self.disks.make(&spec).await?;
-        if let Err(error) = self.disks.open(&self.name, generation).await {
-            // A failover during a save leaves a part of an image in this node's cache. Nothing refers to an unpublished image.
-            let export = cluster.known().look(|state| state.export(&self.name));
-            if !error.is_final || self.disks.stranded_bytes(&export).await? == 0 {
-                return Err(error.into());
-            }
-            self.disks.drop_stranded(&export).await?;
-            self.disks.open(&self.name, generation).await?;
-        }
+        self.open(cluster, generation).await?;
         self.disks.fit(&spec).await?;
         if let Paging::Mapped(base) = paging {
             let mut images = self.images().await?;
@@ -93,8 +83,25 @@ impl<'a, D: Storage> MemoryVolume<'a, D> {
         Ok(())
     }
 
+    /// A failover during a save leaves a part of an image in this node's cache. Nothing refers to an unpublished image.
+    pub(super) async fn open(
+        &self,
+        cluster: &Cluster,
+        generation: Generation,
+    ) -> Result<(), DiskError> {
+        if let Err(error) = self.disks.open(&self.name, generation).await {
+            let export = cluster.known().look(|state| state.export(&self.name));
+            if !error.is_final || self.disks.stranded_bytes(&export).await? == 0 {
+                return Err(error);
+            }
+            self.disks.drop_stranded(&export).await?;
+            self.disks.open(&self.name, generation).await?;
+        }
+        Ok(())
+    }
+
     /// Saves a paused instance. Returns the size, and the header unless it is a stream. Nothing is published yet.
-    pub async fn write(
+    pub(crate) async fn write(
         &self,
         hypervisor: &impl Hypervisor,
         instance: &VmInstance,
@@ -123,7 +130,7 @@ impl<'a, D: Storage> MemoryVolume<'a, D> {
     }
 
     /// Ties saved memory to the current content of the VM's disks.
-    pub async fn with_cuts(&self, bytes: u64) -> Result<Memory, StepError> {
+    pub(crate) async fn with_cuts(&self, bytes: u64) -> Result<Memory, StepError> {
         let mut cuts = BTreeMap::new();
         for disk in &self.vm.disks {
             let writes = || HypervisorError(format!("disk `{}` is still being written", disk.name));

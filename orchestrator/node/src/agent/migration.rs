@@ -14,7 +14,7 @@ use super::{Agent, Ended, StepError};
 use crate::storage::Storage;
 use orchestrator_cluster::raft::{AskError, Cluster};
 use orchestrator_runtime::metrics::METRICS;
-use orchestrator_state::{Command, Move, Moving, Refused, Vm};
+use orchestrator_state::{Move, Moving, Refused, Vm, VmChange};
 use orchestrator_vmm::{Hypervisor, HypervisorError, VmInstance};
 
 /// The VM may be paused once its unpublished bytes are at most this.
@@ -101,7 +101,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 }
             }
         }
-        (vm.spec.name, Step::End, Ok(()))
+        Ended::Step(vm.spec.name, Step::End, Ok(()))
     }
 
     pub(super) async fn tell_ready(&self, vm: &Vm) -> Result<(), StepError> {
@@ -150,7 +150,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         // Left open, it would give this node a stale view once the target changes it. The mapped snapshot stays readable.
         if vm.guest.has_memory_volume {
             let volume = vm.spec.name.of_memory();
-            let _hold = self.holds.acquire(&volume).await;
+
             if let Err(error) = self.disks.release(&volume).await {
                 tracing::debug!(%error, "cannot release the memory volume");
             }
@@ -207,12 +207,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     }
 
     async fn tell_moving(&self, vm: &Vm, moves: Move, step: Moving) -> Result<(), StepError> {
-        let command = Command::Moving {
+        let command = VmChange::Moving {
             vm: vm.spec.name.clone(),
             generation: moves.to.generation,
             step,
         };
-        let told = self.cluster.ask(None, command).await;
+        let told = self.cluster.commit(None, command).await;
         told.map_err(|error| match error {
             AskError::Refused(_) => StepError::Vmm(HypervisorError(
                 "another request superseded the migration".to_owned(),

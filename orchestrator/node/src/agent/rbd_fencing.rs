@@ -5,7 +5,7 @@ use blixard_api::model::Generation;
 use super::{Agent, StepError};
 use crate::storage::Storage;
 use orchestrator_cluster::raft::AskError;
-use orchestrator_state::{CephChange, Command, Refused, State, Vm};
+use orchestrator_state::{CephChange, Change, Refused, State, Vm};
 use orchestrator_vmm::Hypervisor;
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
@@ -39,9 +39,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             let addresses = self.disks.clients(&disk.name).await?;
             if !addresses.is_empty() {
                 self.cluster
-                    .ask(
+                    .commit(
                         None,
-                        Command::Ceph(CephChange::Clients {
+                        Change::Ceph(CephChange::Clients {
                             disk: disk.name.clone(),
                             generation,
                             addresses,

@@ -20,7 +20,7 @@ use super::{Agent, StepError};
 use crate::storage::DiskError;
 use crate::storage::Storage;
 use orchestrator_cluster::raft::AskError;
-use orchestrator_state::{Command, Found, LiveChange, Memory, Refused, State, Vm, Wanted};
+use orchestrator_state::{Found, LiveChange, Memory, Refused, State, Vm, VmChange, Wanted};
 use orchestrator_vmm::memory::Paging;
 use orchestrator_vmm::{Hypervisor, HypervisorError, Status, VmInstance};
 
@@ -43,12 +43,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             memory = Box::pin(self.bring_memory(vm, machine, generation)) => memory?,
             () = self.wanted_otherwise(vm) => return self.runs_on(vm, machine).await,
         };
-        let keep = Command::Keep {
+        let keep = VmChange::Keep {
             vm: vm.spec.name.clone(),
             generation,
             memory,
         };
-        match self.cluster.ask(None, keep).await {
+        match self.cluster.commit(None, keep).await {
             Ok(_) => Ok(()),
             Err(AskError::Refused(Refused::Stale(_))) => self.runs_on(vm, machine).await,
             Err(error) => Err(error.into()),
@@ -57,7 +57,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     /// Returns when the suspend is cancelled. A VM that is needed again must not wait for its memory to be saved and
     /// reloaded (protocol rule 36).
-    async fn wanted_otherwise(&self, vm: &Vm) {
+    pub(super) async fn wanted_otherwise(&self, vm: &Vm) {
         let mut changes = self.cluster.known().changes();
         let is_same = |state: &State| {
             let now = state.vms.get(&vm.spec.name);
@@ -94,8 +94,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         machine: &VmInstance,
         generation: Generation,
     ) -> Result<Memory, StepError> {
+        let _turn = self.saves.acquire().await;
         let volume = MemoryVolume::of(&self.disks, &vm.spec);
-        let _hold = self.holds.acquire(&volume.name).await;
         let paging = memory_volume::paging(&self.cluster, &self.hypervisor, machine)?;
         if !matches!(paging, Paging::Mapped(_)) {
             self.discard_memory(vm, generation).await?;
@@ -243,11 +243,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// Consumes the saved memory so that no other instance resumes from it. Returns false if an earlier instance
     /// consumed it and may have written to the disks.
     async fn use_up(&self, vm: &Vm, generation: Generation) -> Result<bool, StepError> {
-        let recall = Command::Recall {
+        let recall = VmChange::Recall {
             vm: vm.spec.name.clone(),
             generation,
         };
-        match self.cluster.ask(None, recall).await {
+        match self.cluster.commit(None, recall).await {
             Ok(_) => return Ok(true),
             Err(AskError::Refused(Refused::Stale(_))) => {}
             Err(error) => return Err(error.into()),
@@ -329,7 +329,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             return;
         }
         let name = vm.spec.name.of_memory();
-        let _hold = self.holds.acquire(&name).await;
+
         if let Err(error) = self.discard_memory(vm, generation).await {
             tracing::warn!(volume = %name, %error, "cannot delete an obsolete memory volume; it is deleted before the next suspend or with the VM. To delete it now, run `glidefs export delete VOLUME --purge`");
         }

@@ -105,24 +105,6 @@ impl Volumes {
         }
     }
 
-    /// Forks or clones a snapshot in its own backing, for a disk that the state does not have yet.
-    pub async fn clone_in(
-        &self,
-        disk: &DiskSpec,
-        backing: &Backing,
-        request_id: &str,
-    ) -> Result<(), ClientError> {
-        match self.locate_in(&disk.name, backing).await.map_err(refused)? {
-            Location::GlideFs => self.fork_disk(disk, request_id).await,
-            Location::Rbd(ceph, image) => {
-                self.make_image(&ceph, &image, disk).await.map_err(refused)
-            }
-            Location::CephFs(_) => Err(refused(
-                "a cephfs volume cannot be cloned; copy files from its .snap directory in a VM",
-            )),
-        }
-    }
-
     async fn promote_disk(
         &self,
         disk: &Name,
@@ -150,7 +132,7 @@ impl Volumes {
     }
 
     /// Keeps the current content as the snapshot `before`, or under a generated name.
-    pub async fn roll_back_disk(
+    async fn roll_back_disk(
         &self,
         disk: &Name,
         name: &str,
@@ -226,25 +208,6 @@ impl Volumes {
             Location::Rbd(ceph, image) => ceph.find_image(&image).await.map_err(failed(disk)),
             Location::CephFs(ceph) => ceph
                 .find_share(&self.export(disk))
-                .await
-                .map_err(failed(disk)),
-        }
-    }
-
-    pub async fn delete_in(
-        &self,
-        disk: &Name,
-        backing: &Backing,
-        generation: Generation,
-    ) -> Result<(), DiskError> {
-        match self.locate_in(disk, backing).await? {
-            Location::GlideFs => {
-                self.configure_journal(disk).await?;
-                self.glidefs.delete(&self.export(disk), generation).await
-            }
-            Location::Rbd(ceph, image) => ceph.delete_image(&image).await.map_err(failed(disk)),
-            Location::CephFs(ceph) => ceph
-                .delete_share(&self.export(disk))
                 .await
                 .map_err(failed(disk)),
         }
@@ -467,6 +430,46 @@ impl Storage for Volumes {
                 forked => forked,
             },
         }
+    }
+
+    async fn fork_in(
+        &self,
+        disk: &DiskSpec,
+        backing: &Backing,
+        request_id: &str,
+    ) -> Result<(), ClientError> {
+        match self.locate_in(&disk.name, backing).await.map_err(refused)? {
+            Location::GlideFs => self.fork_disk(disk, request_id).await,
+            Location::Rbd(ceph, image) => {
+                self.make_image(&ceph, &image, disk).await.map_err(refused)
+            }
+            Location::CephFs(_) => Err(refused(
+                "a cephfs volume cannot be cloned; copy files from its .snap directory in a VM",
+            )),
+        }
+    }
+
+    async fn delete_in(
+        &self,
+        disk: &Name,
+        backing: &Backing,
+        generation: Generation,
+    ) -> Result<(), DiskError> {
+        match self.locate_in(disk, backing).await? {
+            Location::GlideFs => {
+                self.configure_journal(disk).await?;
+                self.glidefs.delete(&self.export(disk), generation).await
+            }
+            Location::Rbd(ceph, image) => ceph.delete_image(&image).await.map_err(failed(disk)),
+            Location::CephFs(ceph) => ceph
+                .delete_share(&self.export(disk))
+                .await
+                .map_err(failed(disk)),
+        }
+    }
+
+    async fn roll_back_as(&self, disk: &Name, name: &str, before: &str) -> Result<(), ClientError> {
+        self.roll_back_disk(disk, name, Some(before)).await
     }
 
     async fn discard_fork(&self, disk: &Name) -> Result<(), ClientError> {

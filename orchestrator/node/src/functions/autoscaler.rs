@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::pool::{Lease, Place, Pool, Slots};
 use super::{Functions, Output, lock, placement};
 use orchestrator_cluster::raft::AskError;
-use orchestrator_state::{Command, Function, GrantChange, State};
+use orchestrator_state::{Change, Function, GrantChange, State};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// A new grant is unused until the invocation that asked for it arrives.
@@ -50,15 +50,15 @@ impl Functions {
         }
     }
 
-    async fn propose(&self, command: Command) {
-        match self.cluster.ask(None, command).await {
+    async fn propose(&self, command: Change) {
+        match self.cluster.commit(None, command).await {
             Ok(done) => self.catch_up(done.revision).await,
             Err(AskError::Refused(_)) => {}
             Err(error) => tracing::debug!(%error, "cannot change a function's grant"),
         }
     }
 
-    fn scale_all(self: &Arc<Self>, state: &State) -> Vec<Command> {
+    fn scale_all(self: &Arc<Self>, state: &State) -> Vec<Change> {
         let (me, catalog) = (self.cluster.me, &state.functions);
         lock(&self.history).forget_deleted(state);
         let is_granted = |name: &Name| catalog.all.get(name).is_some_and(|it| it.grant(me) > 0);
@@ -68,7 +68,7 @@ impl Functions {
             .chain(catalog.all.keys().filter(|it| is_granted(it)))
             .cloned()
             .collect();
-        let mut commands: Vec<Command> = names
+        let mut commands: Vec<Change> = names
             .iter()
             .filter_map(|name| self.scale(state, catalog.all.get(name)?, &self.pool(name)))
             .collect();
@@ -80,7 +80,7 @@ impl Functions {
             host.platform = platform;
         }
         if has_functions && catalog.hosts.get(&me).is_none_or(|it| it.offer != host) {
-            commands.push(Command::Grant(GrantChange::Advertise { node: me, host }));
+            commands.push(Change::Grant(GrantChange::Advertise { node: me, host }));
         }
         if self.cluster.is_leader() {
             let short = catalog
@@ -100,7 +100,7 @@ impl Functions {
         state: &State,
         function: &Function,
         pool: &Arc<Pool>,
-    ) -> Option<Command> {
+    ) -> Option<Change> {
         let (me, main, now) = (self.cluster.me, function.main_version()?, Instant::now());
         let may_host = |version: &Version| {
             function.versions.contains(version) && state.may_host(function, version, me).is_ok()
@@ -140,7 +140,7 @@ impl Functions {
                 slots.ceiling = needed;
                 // An invocation may restore the grant before the next pass, which must then see it as new.
                 slots.grant_used.1 = now;
-                Command::Grant(GrantChange::Set {
+                Change::Grant(GrantChange::Set {
                     name: function.spec.name.clone(),
                     node: me,
                     version: main.number,

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::pool::{Lease, Place, Pool};
 use super::{Event, Functions, InvokeError, Reply, lock, placement};
 use orchestrator_cluster::raft::AskError;
-use orchestrator_state::{Command, State};
+use orchestrator_state::{Change, State};
 
 /// An invocation that has waited this long for an instance is throttled.
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -29,7 +29,7 @@ enum Scope {
 
 enum Step {
     Run(Lease),
-    Grow(Box<Command>),
+    Grow(Box<Change>),
     Wait,
 }
 
@@ -163,7 +163,7 @@ impl Functions {
                 .look(|state| self.next_step(state, pool, name, version, scope))?
             {
                 Step::Run(lease) => return Ok(lease),
-                Step::Grow(command) => match self.cluster.ask(None, *command).await {
+                Step::Grow(command) => match self.cluster.commit(None, *command).await {
                     Ok(done) => self.catch_up(done.revision).await,
                     Err(AskError::Refused(_)) => drop(self.cluster.current().await),
                     Err(error) => return Err(InvokeError::NotStarted(error.to_string())),

@@ -10,7 +10,7 @@ use blixard_api::function::Version;
 use blixard_api::model::NodeId;
 
 use orchestrator_state::Kind;
-use orchestrator_state::{Command, Function, GrantChange, State};
+use orchestrator_state::{Change, Function, GrantChange, State};
 
 /// The command that adds one instance on the best of the allowed nodes.
 pub(super) fn grow(
@@ -19,7 +19,7 @@ pub(super) fn grow(
     version: &Version,
     trigger: NodeId,
     is_allowed: impl Fn(NodeId) -> bool,
-) -> Option<Command> {
+) -> Option<Change> {
     let score = |id: NodeId| {
         let total = state.nodes[&id].resources;
         let cpus = f64::from(state.functions.hosts[&id].cpus) / f64::from(total.cpus.max(1));
@@ -46,7 +46,7 @@ pub(super) fn grow(
         .filter(|id| is_allowed(*id) && state.may_grant(function, version, *id).is_ok());
     let node = eligible.max_by(|a, b| score(*a).total_cmp(&score(*b)))?;
     let from = function.grant(node);
-    Some(Command::Grant(GrantChange::Set {
+    Some(Change::Grant(GrantChange::Set {
         name: function.spec.name.clone(),
         node,
         version: version.number,

@@ -15,7 +15,7 @@ use super::Link;
 use orchestrator_cluster::raft::Cluster;
 use orchestrator_network::{Overlay, Source};
 use orchestrator_runtime::tasks::Task;
-use orchestrator_state::{Command, GuestReport};
+use orchestrator_state::{GuestReport, VmChange};
 
 /// Requests may be waiting for a starting VM, so it is checked more often at first.
 const STARTUP_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -89,9 +89,9 @@ impl Probe {
     /// After a failure, the next check reports again.
     async fn report(&self, report: GuestReport) {
         self.cluster
-            .ask(
+            .commit(
                 None,
-                Command::Guest {
+                VmChange::Guest {
                     vm: self.name.clone(),
                     generation: self.generation,
                     report,

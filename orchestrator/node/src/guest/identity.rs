@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Link;
 use orchestrator_cluster::raft::Cluster;
-use orchestrator_state::{Command, GuestReport, State};
+use orchestrator_state::{GuestReport, State, VmChange};
 
 const AGENT_WAIT_MAX: Duration = Duration::from_secs(30);
 const SCRIPT_WAIT_MAX: Duration = Duration::from_secs(120);
@@ -47,12 +47,12 @@ pub(super) async fn set(
     if script.as_mut().output_mut() != Some(&mut true) {
         cluster.warn(name, "the fork still has the host name and address of its source; changing them needs a reboot, or the guest agent, `sh` and `ip`".to_owned()).await;
     }
-    let report = Command::Guest {
+    let report = VmChange::Guest {
         vm: name.clone(),
         generation,
         report: GuestReport::IdentitySet,
     };
-    while pending().is_some() && cluster.ask(None, report.clone()).await.is_err() {
+    while pending().is_some() && cluster.commit(None, report.clone()).await.is_err() {
         sleep(RETRY_INTERVAL).await;
     }
     // A slow guest may respond yet.

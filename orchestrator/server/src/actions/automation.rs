@@ -15,7 +15,7 @@ use crate::operation::Scope::{Namespace, Object};
 use crate::operation::{Operation, Scope, op};
 use crate::{Reply, to_completion};
 use orchestrator_service::{Caller, Node};
-use orchestrator_state::{Command, DeploymentChange, Kind, OperationsChange};
+use orchestrator_state::{AutomationChange, Change, DeploymentChange, Kind};
 
 const DEPLOYMENT: Scope = Object(Kind::Deployment);
 const GITOPS: Scope = Object(Kind::Gitops);
@@ -65,12 +65,9 @@ async fn restart(
     Extension(Key(key)): Extension<Key>,
     options: Query<Options>,
 ) -> Reply<Done> {
-    node.propose(
-        Command::Deployment(DeploymentChange::Restart(key)),
-        &options,
-    )
-    .await
-    .map(Json)
+    node.propose(Change::Deployment(DeploymentChange::Restart(key)), &options)
+        .await
+        .map(Json)
 }
 
 async fn scale(
@@ -80,7 +77,7 @@ async fn scale(
     body: Json<u32>,
 ) -> Reply<Done> {
     node.propose(
-        Command::Deployment(DeploymentChange::Scale(key, body.0)),
+        Change::Deployment(DeploymentChange::Scale(key, body.0)),
         &options,
     )
     .await
@@ -93,7 +90,7 @@ async fn roll_back(
     options: Query<Options>,
 ) -> Reply<Done> {
     node.propose(
-        Command::Deployment(DeploymentChange::Rollback(key)),
+        Change::Deployment(DeploymentChange::Rollback(key)),
         &options,
     )
     .await
@@ -105,7 +102,7 @@ async fn sync(
     Extension(Key(key)): Extension<Key>,
     options: Query<Options>,
 ) -> Reply<Done> {
-    node.change_operations(OperationsChange::Trigger(Kind::Gitops, key), &options)
+    node.change_operations(AutomationChange::Trigger(Kind::Gitops, key), &options)
         .await
         .map(Json)
 }
@@ -124,7 +121,7 @@ async fn back_up(
     Extension(Key(key)): Extension<Key>,
     options: Query<Options>,
 ) -> Reply<Done> {
-    node.change_operations(OperationsChange::Trigger(Kind::Backup, key), &options)
+    node.change_operations(AutomationChange::Trigger(Kind::Backup, key), &options)
         .await
         .map(Json)
 }

@@ -162,26 +162,7 @@ async fn fork(
             .admit_fork(&beside(&node, &caller, &key), &key, &body.name)
             .await?;
     }
-    let is_recorded = body.snapshot.is_some()
-        && node
-            .read(|state| {
-                state
-                    .snapshot_of(state.vms.get(&key)?, body.snapshot.as_ref()?)
-                    .map(drop)
-            })
-            .await?
-            .is_some();
-    match body
-        .snapshot
-        .as_deref()
-        .filter(|_| body.with_memory || is_recorded)
-    {
-        Some(name) => node
-            .fork_snapshot(&key, name, &body, &options)
-            .await
-            .map(Json),
-        None => node.fork(&key, body, &options).await.map(Json),
-    }
+    node.fork(&key, body, &options).await.map(Json)
 }
 
 async fn list_checkpoints(

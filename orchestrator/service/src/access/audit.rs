@@ -7,7 +7,7 @@ use hyper::StatusCode;
 
 use crate::{Caller, Node, Result};
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Command, TenancyChange};
+use orchestrator_state::{Change, TenancyChange};
 
 /// The released record has no field for the namespace, so it is stored after the request's path.
 const NAMESPACE_MARK: &str = "?namespace=";
@@ -44,7 +44,7 @@ impl<H, S> Node<H, S> {
             };
             tokio::spawn(async move {
                 cluster
-                    .ask(None, Command::Tenancy(TenancyChange::Audit(record)))
+                    .commit(None, Change::Tenancy(TenancyChange::Audit(record)))
                     .await
             });
         }

@@ -8,7 +8,7 @@ use blixard_api::storage::Backing;
 
 use crate::{ApiError, Node, Result};
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Command, Footprint, Kind, ResourceError, State, TenancyChange};
+use orchestrator_state::{Change, Footprint, Kind, ResourceError, State, TenancyChange};
 
 pub(crate) const LOCAL_USER: &str = "local";
 
@@ -228,7 +228,7 @@ impl Node {
                 namespace,
                 names: footprint.defines,
             };
-            self.cluster.submit(None, Command::Tenancy(claim)).await?;
+            self.cluster.submit(None, Change::Tenancy(claim)).await?;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use crate::{ApiError, Node, Result};
 use orchestrator_node::ceph::{Ceph, DEFAULT_POOL, Image, JOURNAL_POOL};
 use orchestrator_node::storage::Storage as _;
 use orchestrator_state::{
-    Access, CephAccess, CephChange, Command, Done, ResourceError, State, VolumeOutcome,
+    Access, CephAccess, CephChange, Change, Done, ResourceError, State, VolumeOutcome,
 };
 
 impl Node {
@@ -203,10 +203,13 @@ impl Node {
         let target = self.read(|state| check_backing(state, target)).await??;
         // The last node may still have unpublished writes.
         if let (_, Some(other)) = self.locate_volume(name, options).await? {
-            let path = format!("/v1/volumes/{name}/move?passed_on=true");
-            return Ok(other
-                .ask_with_code(hyper::Method::POST, &path, Some(&serde_json::json!(target)))
-                .await?);
+            return other
+                .send(
+                    hyper::Method::POST,
+                    &format!("/v1/volumes/{name}/move"),
+                    &target,
+                )
+                .await;
         }
         self.locked(name, Access::Offline, options, |generation| {
             self.move_locked(name, target, generation)
@@ -310,7 +313,7 @@ impl Node {
 
     /// Returns once this node's replica has the change, because the storage driver reads it there.
     async fn change_ceph(&self, change: CephChange) -> Result<Done> {
-        let done = self.cluster.ask(None, Command::Ceph(change)).await?;
+        let done = self.cluster.commit(None, Change::Ceph(change)).await?;
         self.read(|_| done).await
     }
 

@@ -26,7 +26,7 @@ use orchestrator_node::functions::{Event, Functions};
 use orchestrator_runtime::clock::now_ms;
 
 use orchestrator_node::storage::images::Upload;
-use orchestrator_state::{Command, Done, FunctionChange, SnapshotTaken, State};
+use orchestrator_state::{Change, Done, FunctionChange, SnapshotTaken, State};
 
 /// For one secret, and for all secrets of a function.
 pub(crate) const SECRET_BYTES_MAX: usize = 64 << 10;
@@ -88,7 +88,7 @@ impl Node {
         );
         let outcome = async {
             let begin = FunctionChange::Begin { name: name.clone(), id: id.clone(), node: self.cluster.me };
-            self.cluster.ask(Some(format!("{id}-begin")), Command::Function(begin)).await?;
+            self.cluster.commit(Some(format!("{id}-begin")), Change::Function(begin)).await?;
             let mut recipe = Recipe { code, ..self.read(|state| self.recipe(state, spec, id.clone(), digest)).await?? };
             if keeps_code {
                 recipe.source = Some(self.cluster.known().look(|state| live_code(state, &recipe.spec))?);
@@ -98,17 +98,18 @@ impl Node {
                 () = progress.closed() => return Err(ApiError::invalid("the client disconnected")),
             }
             let publish = FunctionChange::Publish { spec: recipe.spec, version: Box::new(recipe.version.clone()), percent };
-            self.propose_release(format!("{id}-publish"), Command::Function(publish)).await?;
+            self.cluster.commit_eventually(format!("{id}-publish"), Change::Function(publish)).await?;
             // Invocations use the local replica, and the client's next one must get this version.
             self.read(|_| recipe.version).await
         }.await;
         if outcome.is_err() {
-            self.propose_release(
-                format!("{id}-abort"),
-                Command::Function(FunctionChange::Abort { id }),
-            )
-            .await
-            .ok();
+            self.cluster
+                .commit_eventually(
+                    format!("{id}-abort"),
+                    Change::Function(FunctionChange::Abort { id }),
+                )
+                .await
+                .ok();
         }
         outcome
     }
@@ -256,7 +257,7 @@ impl Node {
 
     /// Returns once this node's invocations see the change.
     pub async fn change_function(&self, change: FunctionChange, options: &Options) -> Result<Done> {
-        let done = self.propose(Command::Function(change), options).await?;
+        let done = self.propose(Change::Function(change), options).await?;
         self.read(|_| done).await
     }
 
@@ -283,7 +284,7 @@ impl Node {
         if !options.passed_on {
             records.extend(
                 self.ask_peers::<Vec<LogRecord>>(
-                    &format!("/v1/functions/{name}/logs?passed_on=true"),
+                    &format!("/v1/functions/{name}/logs"),
                     &json!(cursors),
                 )
                 .await
@@ -303,7 +304,7 @@ impl Node {
                     state.nodes.values().map(|it| (&it.name, u64::MAX))
                 ))
             });
-            let path = format!("/v1/functions/{name}/logs?passed_on=true&running=true");
+            let path = format!("/v1/functions/{name}/logs?running=true");
             records.extend(
                 self.ask_peers::<Vec<LogRecord>>(&path, &cursors)
                     .await
@@ -313,30 +314,16 @@ impl Node {
         records
     }
 
+    /// Leaves out the nodes that do not respond in time.
     pub(crate) async fn ask_peers<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Vec<T> {
-        let peers: Vec<_> = self.cluster.known().look(|state| {
-            state
-                .nodes
-                .iter()
-                .filter(|(id, it)| **id != self.cluster.me && !it.is_lost)
-                .map(|it| *it.0)
-                .collect()
+        let peers = self.peers();
+        let requests = peers.iter().map(|it| {
+            tokio::time::timeout(PEER_WAIT_MAX, it.send(hyper::Method::POST, path, body))
         });
-        let ask = |id| async move {
-            tokio::time::timeout(
-                PEER_WAIT_MAX,
-                self.cluster
-                    .client(id)
-                    .ok()?
-                    .ask(hyper::Method::POST, path, Some(body)),
-            )
-            .await
-            .ok()?
-            .ok()
-        };
-        futures_util::future::join_all(peers.into_iter().map(ask))
+        futures_util::future::join_all(requests)
             .await
             .into_iter()
+            .flatten()
             .flatten()
             .collect()
     }

@@ -5,18 +5,17 @@ use std::os::unix::fs::MetadataExt as _;
 
 use blixard_api::image::{Content, Image, ImageRef, ImportRequest, Part, SNAPSHOT};
 use blixard_api::kinds;
-use blixard_api::model::{COMMAND_LINE_CHARS_MAX, DiskSpec, Generation, Name};
+use blixard_api::model::{COMMAND_LINE_CHARS_MAX, DiskSpec, Name};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::resources::Rules as _;
 use crate::{ApiError, Node, Result, random_token};
+use orchestrator_node::agent::{StepError, images};
 use orchestrator_node::storage::Storage as _;
-use orchestrator_node::storage::images;
 use orchestrator_node::storage::images::Upload;
-use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Command, ImageChange, Refused, UsageChange};
+use orchestrator_state::{Refused, UsageChange};
 
 const MIB: u64 = 1 << 20;
 
@@ -44,7 +43,9 @@ impl Node {
         content: &Content,
         into: impl AsyncWrite + Unpin + Send,
     ) {
-        if let Err(error) = images::read(&self.disks, id, part, content, into).await {
+        if let Err(error) =
+            orchestrator_node::storage::images::read(&self.disks, id, part, content, into).await
+        {
             tracing::warn!(%error, "cannot export the image");
         }
     }
@@ -88,13 +89,13 @@ impl Node {
             origin: request.origin,
             parts,
         };
-        self.change_image(ImageChange::Add(image)).await?;
-        if let Err(mut error) = self.store(&id, uploads, progress).await {
-            if self.purge_image(&id).await.is_err() {
-                error.message += "; `blixard image list` shows what is left of the import";
-            }
-            return Err(error);
-        }
+        images::add(
+            &self.cluster,
+            &self.operations,
+            image,
+            self.store(&id, uploads, progress),
+        )
+        .await?;
         let image = self.read(|state| state.image(&id).cloned()).await?;
         Ok(Image {
             name: request.name,
@@ -133,8 +134,7 @@ impl Node {
                 sha256: String::new(),
             },
         );
-        self.change_image(ImageChange::Add(image)).await?;
-        let stored = async {
+        let store = async {
             let mut bytes = 0;
             for &part in base.parts.keys() {
                 let source = if part == Part::Disk {
@@ -155,15 +155,9 @@ impl Node {
                     .measure_cached(part.snapshot(id).as_str())
                     .await?;
             }
-            self.charge_image(id, bytes).await?;
-            self.change_image(ImageChange::Ready { id: id.clone() })
-                .await
-        }
-        .await;
-        if stored.is_err() {
-            self.purge_image(id).await.ok();
-        }
-        stored
+            self.charge_image(id, bytes).await
+        };
+        images::add(&self.cluster, &self.operations, image, store).await
     }
 
     async fn receive(
@@ -234,9 +228,7 @@ impl Node {
                     .await?;
             }
         }
-        self.charge_image(id, bytes).await?;
-        self.change_image(ImageChange::Ready { id: id.clone() })
-            .await
+        self.charge_image(id, bytes).await
     }
 
     async fn charge_image(&self, id: &Name, bytes: u64) -> Result<()> {
@@ -281,40 +273,13 @@ impl Node {
         Ok(image)
     }
 
-    /// Keeps the kernel and initrd for as long as a recovery point boots them.
     pub(crate) async fn purge_image(&self, id: &Name) -> Result<()> {
-        self.change_image(ImageChange::Retire { id: id.clone() })
-            .await?;
-        let (is_shared, is_held) = self
-            .read(|state| {
-                (
-                    state.is_shared(id),
-                    state.image(id).is_some_and(|it| it.is_ready),
-                )
-            })
-            .await?;
-        for part in [Part::Disk, Part::Kernel, Part::Initrd]
-            .into_iter()
-            .filter(|it| !is_shared && (!is_held || *it == Part::Disk))
-        {
-            // A later attempt has a higher generation, so it can take over from a node that failed.
-            let deleted = self
-                .disks
-                .delete(&part.volume(id), Generation(now_ms()))
-                .await;
-            deleted
-                .map_err(|error| ApiError::internal(format!("{error}; run the delete again")))?;
+        match images::purge(&self.cluster, &self.disks, id).await {
+            Err(StepError::Disk(error)) => {
+                Err(ApiError::internal(format!("{error}; run the delete again")))
+            }
+            purged => Ok(purged?),
         }
-        if is_held {
-            return Ok(());
-        }
-        self.change_image(ImageChange::Remove { id: id.clone() })
-            .await
-    }
-
-    async fn change_image(&self, change: ImageChange) -> Result<()> {
-        self.cluster.ask(None, Command::Image(change)).await?;
-        Ok(())
     }
 }
 

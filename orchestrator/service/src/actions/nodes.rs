@@ -11,7 +11,7 @@ use orchestrator_cluster::identity::Identity;
 use orchestrator_cluster::invitation;
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_state::scheduler;
-use orchestrator_state::{Command, Done, Event, Phase, Refused};
+use orchestrator_state::{Change, Done, Event, NodeChange, Phase, Refused};
 
 const ROTATION_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(15);
 
@@ -78,7 +78,7 @@ impl<H, S> Node<H, S> {
         let node = self.find_node(name).await?;
         Ok(self
             .cluster
-            .ask(None, Command::Drain { node, is_draining })
+            .commit(None, NodeChange::Drain { node, is_draining })
             .await?)
     }
 
@@ -119,7 +119,7 @@ impl<H, S> Node<H, S> {
         let until_ms = now_ms().saturating_add(minutes.saturating_mul(60_000));
         let hash = invitation::hash(&secret);
         self.cluster
-            .ask(None, Command::Invite { hash, until_ms })
+            .commit(None, NodeChange::Invite { hash, until_ms })
             .await?;
         Ok(Invitation {
             address: address.clone(),
@@ -137,7 +137,7 @@ impl<H, S> Node<H, S> {
             return Err(Refused::NotInvited.into());
         }
         self.cluster
-            .ask(None, Command::Admit { hash, node })
+            .commit(None, NodeChange::Admit { hash, node })
             .await?;
         let issuer = self.current_identity()?;
         let issuer = issuer.ok_or_else(|| ApiError::internal("this node has no identity"))?;
@@ -153,9 +153,9 @@ impl<H, S> Node<H, S> {
     pub async fn rotate_keys(&self) -> Result<Done> {
         let done = self
             .cluster
-            .ask(
+            .commit(
                 None,
-                Command::Keys(orchestrator_state::KeyChange::RequestRotation),
+                Change::Keys(orchestrator_state::KeyChange::RequestRotation),
             )
             .await?;
         self.wait_for_rotation().await;
@@ -192,7 +192,9 @@ impl<H, S> Node<H, S> {
             )));
         }
         // After this entry the node gets no VMs and its certificate is refused.
-        self.cluster.ask(None, Command::Leave { node }).await?;
+        self.cluster
+            .commit(None, NodeChange::Leave { node })
+            .await?;
         if let Err(error) = self.cluster.dismiss(node).await {
             tracing::debug!(%error, "leaving the membership change to the leader");
         }

@@ -14,7 +14,7 @@ use orchestrator_node::storage::Storage;
 use orchestrator_state as state;
 use orchestrator_state::scheduler;
 use orchestrator_state::scheduler::Plan;
-use orchestrator_state::{Command, Done, Phase, Refused, Vm, Wanted};
+use orchestrator_state::{Done, Phase, Refused, Vm, VmChange, Wanted};
 use orchestrator_vmm::Hypervisor;
 
 impl<H: Hypervisor, S: Storage> Node<H, S> {
@@ -75,7 +75,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         let downtime_max_ms = request
             .downtime_max_ms
             .unwrap_or_else(state::downtime_max_ms);
-        let command = Command::Migrate {
+        let command = VmChange::Migrate {
             vm: name,
             node: best.node,
             downtime_max_ms,
@@ -91,7 +91,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             ))
         })?;
         self.propose(
-            Command::Moving {
+            VmChange::Moving {
                 vm,
                 generation: migration.to.generation,
                 step: state::Moving::Failed {
@@ -106,13 +106,9 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
     /// Only the leader has the nodes' cache reports.
     pub async fn warmth(&self, vms: Vec<Name>, options: &Options) -> Result<Vec<VmWarmth>> {
         if let Some(leader) = self.forward_to(self.cluster.voters().1, options)? {
-            return Ok(leader
-                .ask(
-                    hyper::Method::POST,
-                    "/cluster/warmth?passed_on=true",
-                    Some(&serde_json::json!(vms)),
-                )
-                .await?);
+            return leader
+                .send(hyper::Method::POST, "/cluster/warmth", &vms)
+                .await;
         }
         Ok(self.cluster.known().look(|state| {
             self.cluster.cache_reports().with(|warmth| {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{ApiError, Node, Result};
 use orchestrator_cluster::raft::AskError;
-use orchestrator_state::{Change, Command, Done, HealthChange};
+use orchestrator_state::{Change, Done, HealthChange, NodeChange};
 
 const ADVERTISE_INTERVAL: Duration = Duration::from_secs(2);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(20);
@@ -18,7 +18,7 @@ impl Node {
                 && state.platforms.get(&node) != Some(&platform)
         }) {
             self.cluster
-                .ask(None, Command::Advertise { node, platform })
+                .commit(None, NodeChange::Advertise { node, platform })
                 .await
                 .ok();
         }
@@ -49,7 +49,11 @@ impl Node {
             return Err(ApiError::invalid("the body must be a Nix store path"));
         }
         // First, so that the pruning of the cache leaves the closure alone.
-        match self.cluster.submit(None, Change::nix_published(path)).await {
+        match self
+            .cluster
+            .submit(None, Change::NixPublished(path.to_owned()))
+            .await
+        {
             Ok(_) | Err(AskError::TooNew) => {}
             Err(error) => return Err(error.into()),
         }
@@ -58,7 +62,7 @@ impl Node {
                 "cannot copy the runner to the binary cache: {error}"
             ))
         })?;
-        Ok(self.cluster.ask(None, Command::TrustNixKey(key)).await?)
+        Ok(self.cluster.commit(None, Change::TrustNixKey(key)).await?)
     }
 
     /// Removes the paths that no runner needs from the binary cache. Never returns.
@@ -69,7 +73,7 @@ impl Node {
             let roots = async || {
                 let roots = self.read(|state| {
                     let is_owner =
-                        state.schema >= 10 && !state.is_drill() && !state.operations.is_fenced;
+                        state.schema >= 10 && !state.is_drill() && !state.automation.is_fenced;
                     (is_owner && !state.nix_keys.is_empty()).then(|| state.nix_roots())
                 });
                 roots.await.ok().flatten()

@@ -8,7 +8,7 @@ use blixard_api::model::Name;
 use tokio::time::{Instant, sleep};
 
 use crate::{ApiError, Node, Result, random_token};
-use orchestrator_state::{Command, FunctionChange, Rebuilt};
+use orchestrator_state::{Change, FunctionChange, Rebuilt};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before a rebuild, because a node that can restore the snapshot may still be starting.
@@ -82,7 +82,7 @@ impl Node {
                 node: self.cluster.me,
             };
             self.cluster
-                .ask(Some(format!("{id}-begin")), Command::Function(begin))
+                .commit(Some(format!("{id}-begin")), Change::Function(begin))
                 .await?;
             let recipe = self.read(|state| {
                 let spec = state.function(name)?.spec_of(old.number);
@@ -110,8 +110,9 @@ impl Node {
         }
         .await;
         if outcome.is_err() {
-            let abort = Command::Function(FunctionChange::Abort { id: id.clone() });
-            self.propose_release(format!("{id}-abort"), abort)
+            let abort = Change::Function(FunctionChange::Abort { id: id.clone() });
+            self.cluster
+                .commit_eventually(format!("{id}-abort"), abort)
                 .await
                 .ok();
         }

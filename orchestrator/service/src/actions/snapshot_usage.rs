@@ -15,7 +15,8 @@ use blixard_api::volume::SnapshotAction;
 use crate::ApiError;
 use crate::{Caller, Node, Result};
 use orchestrator_cluster::raft::AskError;
-use orchestrator_state::{Kind, State, UsageChange, mb_from_gb};
+use orchestrator_node::operations::Task;
+use orchestrator_state::{Kind, Refused, State, UsageChange, mb_from_gb};
 
 impl Node {
     /// Records a change in quota usage. Does nothing while the cluster has nodes too old to track it.
@@ -35,8 +36,8 @@ impl Node {
     ) -> Result<TakeSnapshot> {
         caller.may_change_snapshot(&request.name)?;
         self.reclaim_idle_disks(vm).await?;
-        let taken = self.take_snapshot(vm, request, options).await?;
-        self.count_new_snapshot(caller, vm, taken, options).await
+        self.take_snapshot(vm, &request, false, options).await?;
+        self.count_new_snapshot(caller, vm, request, options).await
     }
 
     pub async fn checkpoint_vm(
@@ -50,7 +51,7 @@ impl Node {
         SnapshotAction::Create(request.name.clone())
             .check()
             .map_err(ApiError::invalid)?;
-        self.take_checkpoint(vm, &request, options).await?;
+        self.take_snapshot(vm, &request, true, options).await?;
         self.count_new_snapshot(caller, vm, request, options).await
     }
 
@@ -70,7 +71,20 @@ impl Node {
         for disk in vm.spec.disks.iter().filter(|_| vm.guest.rollback.is_none()) {
             self.check_restore_quota(caller, &disk.name).await?;
         }
-        let done = self.roll_back_vm(&vm, snapshot, options).await?;
+        if vm.placement.is_some() {
+            return Err(Refused::Runs(vm.spec.name).into());
+        }
+        let task = Task::RollBack {
+            snapshot: snapshot.to_owned(),
+        };
+        let outcome = self.run_task(&vm.spec.name, task, options).await?;
+        let mut done = VmRestored::default();
+        (done.revision, done.notes) = (outcome.revision, outcome.notes);
+        for copy in outcome.replaced_volumes {
+            if let Err(error) = self.delete_volume(copy, false, &Options::default()).await {
+                done.notes.push(error.message);
+            }
+        }
         for disk in &vm.spec.disks {
             if self
                 .read(|state| state.exists(Kind::Volume, &disk.name))
@@ -124,7 +138,7 @@ impl Node {
             .cluster
             .known()
             .look(|state| state.snapshot_disks(&source, snapshot));
-        self.delete_checkpoint(vm, snapshot, options).await?;
+
         self.delete_snapshot(vm, snapshot, options).await?;
         self.read(|state| disks.retain(|it| state.exists(Kind::Volume, it)))
             .await?;

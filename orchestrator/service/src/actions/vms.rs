@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use crate::{ApiError, Caller, Node, Result, admission, views};
-use orchestrator_state::{ArchiveChange, Change, Command, Define, Done, Refused, Wanted};
+use orchestrator_state::{ArchiveChange, Change, Define, Done, Refused, VmChange, Wanted};
 use orchestrator_vmm::Hypervisor;
 
 /// A long poll returns the unchanged VM after this time.
@@ -50,7 +50,7 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
 
     pub async fn create_vm(&self, vm: VmDefinition, options: &Options) -> Result<Done> {
         self.check_spec(&vm).await?;
-        self.propose(Command::define(vm, Define::Create), options)
+        self.propose(VmChange::define(vm, Define::Create), options)
             .await
     }
 
@@ -63,7 +63,7 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
         self.check_update(name, &mut vm, options).await?;
         self.admit(options, |state| admission::check_fits_memory(state, &vm))
             .await?;
-        self.propose(Command::define(vm, Define::Change), options)
+        self.propose(VmChange::define(vm, Define::Change), options)
             .await
     }
 
@@ -76,8 +76,8 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
             .await?;
         }
         let command = match request.wanted {
-            Wanted::Deleted if request.keep_disks => Command::DeleteKeepingDisks { vm },
-            wanted => Command::Want {
+            Wanted::Deleted if request.keep_disks => VmChange::DeleteKeepingDisks { vm },
+            wanted => VmChange::Want {
                 vm,
                 wanted,
                 at_once: request.at_once,
@@ -90,7 +90,7 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
     pub async fn purge_vm(&self, vm: Name, options: &Options) -> Result<Done> {
         let change: Change = match self.read(|state| state.schema).await? {
             10.. => ArchiveChange::PurgeVm(vm).into(),
-            _ => Command::Want {
+            _ => VmChange::Want {
                 vm,
                 wanted: Wanted::Deleted,
                 at_once: false,
@@ -108,9 +108,9 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
         let command = match next {
             Some(mut next) => {
                 self.check_update(&vm, &mut next, options).await?;
-                Command::define(*next, Define::Restart { at_once })
+                VmChange::define(*next, Define::Restart { at_once })
             }
-            None => Command::Restart {
+            None => VmChange::Restart {
                 vm,
                 at_once,
                 next: None,
@@ -124,12 +124,12 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
         if self.find_vm(name).await?.wanted != Wanted::Suspended {
             return Ok(());
         }
-        let start = Command::Want {
+        let start = VmChange::Want {
             vm: name.clone(),
             wanted: Wanted::Running,
             at_once: false,
         };
-        let mut after = self.cluster.ask(None, start).await?.revision;
+        let mut after = self.cluster.commit(None, start).await?.revision;
         let deadline = Instant::now() + RESUME_WAIT_MAX;
         while Instant::now() < deadline {
             match self.get_vm(name, Some(after)).await? {

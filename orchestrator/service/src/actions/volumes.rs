@@ -2,7 +2,6 @@
 //!
 //! Most operations hold a lock in the cluster state, so the caller must not cancel them.
 
-use blixard_api::client::Client;
 use blixard_api::definition::VmDefinition;
 use blixard_api::image::Part;
 use blixard_api::model::{DiskSpec, Generation, Name};
@@ -13,12 +12,16 @@ use blixard_api::volume::{SnapshotAction, VolumePatch, VolumeStatus};
 use futures_util::future::OptionFuture;
 use serde_json::json;
 
-use crate::{ApiError, Node, Result, random_token};
+use crate::peer::Peer;
+use crate::{ApiError, Node, Result};
 use orchestrator_node::agent::hotplug;
+use orchestrator_node::operations::Task;
+use orchestrator_node::snapshots::{AUTOMATIC_MAX, SNAPSHOTS_MAX};
 use orchestrator_node::storage::Storage;
+use orchestrator_node::volume_locks::{self, with_lock};
 use orchestrator_state::{
-    Access, ArchiveChange, Change, Command, Done, Kind, Refused, ResourceError, State, UsageChange,
-    Vm, VolumeChange, VolumeOutcome,
+    Access, ArchiveChange, Change, Done, Kind, Refused, ResourceError, State, UsageChange, Vm,
+    VolumeChange, VolumeOutcome,
 };
 
 impl Node {
@@ -44,9 +47,9 @@ impl Node {
             if volume.is_deleted_with_vm {
                 let kept = self
                     .cluster
-                    .ask(
+                    .commit(
                         None,
-                        Command::Volume(VolumeChange::Keep {
+                        Change::Volume(VolumeChange::Keep {
                             name: spec.name.clone(),
                         }),
                     )
@@ -84,13 +87,9 @@ impl Node {
             self.check_not_failing_over(vm)?;
         }
         if let Some(other) = other {
-            return Ok(other
-                .ask_with_code(
-                    hyper::Method::PUT,
-                    "/v1/volumes?passed_on=true",
-                    Some(&json!(request)),
-                )
-                .await?);
+            return other
+                .send(hyper::Method::PUT, "/v1/volumes", &request)
+                .await;
         }
         let spec = &self
             .cluster
@@ -115,11 +114,20 @@ impl Node {
                     size_gb: found.size_gb.max(spec.size_gb),
                 }),
                 (None, _) => {
-                    let frozen = OptionFuture::from(source.as_ref().map(|vm| self.freeze(vm)))
-                        .await
-                        .flatten();
+                    let frozen = OptionFuture::from(
+                        source
+                            .as_ref()
+                            .map(|vm| self.guests.freeze(&self.cluster, &self.disks, vm)),
+                    )
+                    .await
+                    .flatten();
                     self.disks.make(spec).await?;
-                    OptionFuture::from(source.as_ref().map(|vm| self.thaw(vm, frozen))).await;
+                    OptionFuture::from(
+                        source
+                            .as_ref()
+                            .map(|vm| self.guests.thaw(&self.cluster, vm, frozen)),
+                    )
+                    .await;
                     self.resize(spec, generation).await
                 }
             }
@@ -185,7 +193,7 @@ impl Node {
                 .await
             }
             (true, false) => {
-                self.change_live_disk(&vm, *next, (name, &update), options)
+                self.change_live_disk(&vm, *next, name, &update, options)
                     .await
             }
             // An earlier attempt may have changed only the cluster state.
@@ -195,7 +203,7 @@ impl Node {
                     .known()
                     .look(|state| hotplug::obstacle(state, &vm, &next, name).is_none()) =>
             {
-                self.change_live_disk(&vm, *next, (name, &update), options)
+                self.change_live_disk(&vm, *next, name, &update, options)
                     .await
             }
             (false, _) => {
@@ -263,13 +271,13 @@ impl Node {
         action.check().map_err(ApiError::invalid)?;
         let (vm, other) = self.locate_volume(name, options).await?;
         if let Some(other) = other {
-            return Ok(other
-                .ask_with_code(
+            return other
+                .send(
                     hyper::Method::POST,
-                    &format!("/v1/volumes/{name}/snapshots?passed_on=true"),
-                    Some(&json!(action)),
+                    &format!("/v1/volumes/{name}/snapshots"),
+                    action,
                 )
-                .await?);
+                .await;
         }
         if let Some(vm) = vm.as_ref().filter(|it| it.memory.is_some())
             && matches!(
@@ -283,12 +291,19 @@ impl Node {
             match action {
                 SnapshotAction::List => Ok(()),
                 SnapshotAction::Create(snapshot) => {
+                    self.cluster
+                        .known()
+                        .look(|state| state.check_snapshot_unreserved(name, snapshot))?;
                     self.make_room_for_backup(name, snapshot).await?;
                     Ok(self.disks.take_snapshot(name, snapshot).await?)
                 }
-                SnapshotAction::Delete(snapshot) => self.remove_snapshot(name, snapshot).await,
+                SnapshotAction::Delete(snapshot) => {
+                    Ok(self.snapshots().remove(name, snapshot).await?)
+                }
                 SnapshotAction::Restore(snapshot) => {
-                    self.make_room_for_rollback(name, snapshot).await?;
+                    self.snapshots()
+                        .prune_automatic(name, AUTOMATIC_MAX - 1, 1, snapshot)
+                        .await?;
                     Ok(self.disks.restore_snapshot(name, snapshot).await?)
                 }
             }
@@ -299,9 +314,9 @@ impl Node {
         ) {
             (SnapshotAction::List, _) | (SnapshotAction::Delete(_), Some(_)) => act().await?,
             (SnapshotAction::Create(_), Some(vm)) => {
-                let frozen = self.freeze(&vm).await;
+                let frozen = self.guests.freeze(&self.cluster, &self.disks, &vm).await;
                 let taken = act().await;
-                self.thaw(&vm, frozen).await;
+                self.guests.thaw(&self.cluster, &vm, frozen).await;
                 taken?;
             }
             _ => {
@@ -327,29 +342,25 @@ impl Node {
         }
         for spec in &vm.spec.disks {
             let disk = &spec.name;
-            let lock = |token| {
-                let disk = disk.clone();
-                ArchiveChange::LockVm { disk, node, token }.into()
-            };
+            let lock = volume_locks::of_vm(&self.cluster, disk);
             let reclaim = |generation| async move {
                 self.disks.open(disk, generation).await?;
                 self.disks.release(disk).await?;
                 Ok(VolumeOutcome::Unchanged)
             };
             if vm.made.contains(disk) {
-                self.with_lock(disk, lock, &Options::default(), reclaim)
-                    .await?;
+                with_lock::<ApiError, _>(&self.cluster, disk, lock, None, reclaim).await?;
             }
         }
         Ok(())
     }
 
-    /// The volume's VM, and a client for the node that has that VM's disks unless it is this node.
+    /// The volume's VM, and the node that has that VM's disks unless it is this node.
     pub(crate) async fn locate_volume(
         &self,
         name: &Name,
         options: &Options,
-    ) -> Result<(Option<Box<Vm>>, Option<Client>)> {
+    ) -> Result<(Option<Box<Vm>>, Option<Peer>)> {
         self.read(|state| {
             state.volume(name)?;
             let vm = state.owner(name);
@@ -370,55 +381,62 @@ impl Node {
     ) -> Result<Done> {
         let (node, volume) = (self.cluster.me, name.clone());
         let lock = |token| {
-            Command::Volume(VolumeChange::Lock {
+            Change::Volume(VolumeChange::Lock {
                 name: volume,
                 node,
                 token,
                 access,
             })
-            .into()
         };
-        self.with_lock(name, lock, options, work).await
+        with_lock(&self.cluster, name, lock, options.request_id.clone(), work).await
     }
 
-    /// `lock` makes the change that locks `name` with a token.
-    pub(crate) async fn with_lock<F: Future<Output = Result<VolumeOutcome>>>(
-        &self,
-        name: &Name,
-        lock: impl FnOnce(String) -> Change,
-        options: &Options,
-        work: impl FnOnce(Generation) -> F,
-    ) -> Result<Done> {
-        let token = random_token()?;
-        let outcome = async {
-            self.cluster
-                .submit(Some(token.clone()), lock(token.clone()))
+    /// Does nothing for a snapshot that is not a backup.
+    pub(crate) async fn make_room_for_backup(&self, disk: &Name, snapshot: &str) -> Result<()> {
+        if blixard_api::recovery::policy_of(snapshot).is_some() {
+            self.snapshots()
+                .prune_automatic(disk, SNAPSHOTS_MAX, 1, snapshot)
                 .await?;
-            let held = self
-                .read(|state| {
-                    Some(
-                        state
-                            .volume_locks
-                            .get(name)
-                            .filter(|it| it.token == token)?
-                            .generation,
-                    )
-                })
-                .await?;
-            work(held.ok_or_else(|| ResourceError::Locked(name.clone()))?).await
         }
-        .await;
-        let id = options
-            .request_id
-            .clone()
-            .filter(|_| outcome.is_ok())
-            .unwrap_or_else(|| format!("{token}-unlock"));
-        let unlock = VolumeChange::Unlock {
-            name: name.clone(),
-            token,
-            outcome: *outcome.as_ref().unwrap_or(&VolumeOutcome::Unchanged),
+        Ok(())
+    }
+
+    /// Changes a disk of a running VM, on that VM's node.
+    async fn change_live_disk(
+        &self,
+        vm: &Vm,
+        next: VmDefinition,
+        disk: &Name,
+        patch: &VolumePatch,
+        options: &Options,
+    ) -> Result<Done> {
+        let name = &vm.spec.name;
+        if let Some(why) = self
+            .cluster
+            .known()
+            .look(|state| hotplug::obstacle(state, vm, &next, disk))
+        {
+            return Err(ApiError::conflict(format!(
+                "VM `{name}` has to reboot for this change, because {why}; stop it first, or add --restart"
+            )));
+        }
+        self.cluster
+            .known()
+            .look(|state| crate::admission::check_init(state, &next.spec, &next.settings))
+            .map_err(ApiError::conflict)?;
+        if let Some(other) = self.forward_to(vm.disks_are_on(), options)? {
+            return other
+                .send(hyper::Method::PATCH, &format!("/v1/volumes/{disk}"), patch)
+                .await;
+        }
+        let task = Task::ChangeDisk {
+            disk: disk.clone(),
+            old: Box::new(vm.definition()),
+            next: Box::new(next),
         };
-        outcome.and(self.propose_release(id, Command::Volume(unlock)).await)
+        Ok(Done {
+            revision: self.run_task(name, task, options).await?.revision,
+        })
     }
 }
 

@@ -16,7 +16,7 @@ use blixard_api::operations::{GitSource, GitStatus, GitSync};
 use blixard_manifest::{Apply, Manifest, Root};
 
 use crate::Node;
-use orchestrator_state::{Command, Kind, OperationsChange, OwnerChange, State};
+use orchestrator_state::{AutomationChange, Change, Kind, OwnerChange, State};
 
 const DRIFT_LINES_MAX: usize = 50;
 const ERRORS_MAX: usize = 3;
@@ -141,7 +141,7 @@ async fn hand_over(
 ) -> Result<()> {
     let (owned, others) = node.cluster.known().look(|state| {
         let namespace = |it: &GitSource| state.home(Kind::Gitops, &it.name);
-        let all = state.operations.git.values().map(|it| it.source.clone());
+        let all = state.automation.git.values().map(|it| it.source.clone());
         (
             state.owned_by(&source.name),
             Vec::from_iter(
@@ -174,9 +174,9 @@ async fn hand_over(
                 )
                 .await?;
             node.cluster
-                .ask(
+                .commit(
                     None,
-                    Command::Operations(OperationsChange::Trigger(Kind::Gitops, other.name)),
+                    Change::Automation(AutomationChange::Trigger(Kind::Gitops, other.name)),
                 )
                 .await?;
         }

@@ -16,7 +16,7 @@ use crate::{ApiError, Node, Result};
 use orchestrator_node::functions::triggers::cron;
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_runtime::program;
-use orchestrator_state::{ArchiveChange, OperationsChange, State, Wanted, includes};
+use orchestrator_state::{ArchiveChange, AutomationChange, State, Wanted, includes};
 pub use snapshots::VmBackup;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,17 +40,17 @@ impl Node {
             tokio::time::sleep(POLL_INTERVAL).await;
             let due = self.cluster.known().look(|state| {
                 state
-                    .operations
+                    .automation
                     .backups
                     .values()
-                    .filter(|it| !state.operations.is_fenced && is_due(it))
+                    .filter(|it| !state.automation.is_fenced && is_due(it))
                     .min_by_key(|it| it.last.as_ref().map(|it| it.started_ms))
                     .cloned()
             });
             if let Some(status) = due.filter(|_| self.cluster.is_steward()) {
                 let run = self.run_backup(&status).await;
                 self.change_operations(
-                    OperationsChange::BackupRan(status.name, run),
+                    AutomationChange::BackupRan(status.name, run),
                     &Options::default(),
                 )
                 .await

@@ -21,7 +21,7 @@ use orchestrator_cluster::keyring::Keyring;
 use orchestrator_cluster::{invitation, keys};
 use orchestrator_node::storage::Storage as _;
 use orchestrator_runtime::metrics::METRICS;
-use orchestrator_state::{Command, OperationsChange, Phase, SCHEMA, State};
+use orchestrator_state::{AutomationChange, Change, Phase, SCHEMA, State};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// A large state is backed up less often: the pause is at least this many times as long as the last backup.
@@ -60,9 +60,9 @@ impl Node {
                 (
                     it.revision,
                     it.schema >= 9
-                        && !it.operations.is_fenced
+                        && !it.automation.is_fenced
                         && !it.is_drill()
-                        && (it.has_resources() || it.operations.cluster_id.is_some()),
+                        && (it.has_resources() || it.automation.cluster_id.is_some()),
                 )
             });
             let outcome: Result<()> = async {
@@ -97,10 +97,10 @@ impl Node {
         loop {
             sleep(INTERVAL).await;
             let id = self.cluster.known().look(|it| {
-                it.operations
+                it.automation
                     .cluster_id
                     .clone()
-                    .filter(|_| !it.operations.is_fenced)
+                    .filter(|_| !it.automation.is_fenced)
             });
             let Some(ping) = id
                 .filter(|_| self.cluster.is_steward())
@@ -125,7 +125,7 @@ impl Node {
             tracing::error!(
                 "this cluster's state was restored on another cluster; stopping all VMs"
             );
-            self.change_operations(OperationsChange::Fence, &Options::default())
+            self.change_operations(AutomationChange::Fence, &Options::default())
                 .await?;
         }
         Ok(is_fenced)
@@ -134,7 +134,7 @@ impl Node {
     async fn cluster_id(&self) -> Result<Name> {
         loop {
             if let Some(id) = self
-                .read(|state| state.operations.cluster_id.clone())
+                .read(|state| state.automation.cluster_id.clone())
                 .await?
             {
                 return Ok(id);
@@ -142,7 +142,7 @@ impl Node {
             let id = format!("c{}", &random_token()?[..12])
                 .parse()
                 .map_err(ApiError::internal)?;
-            self.change_operations(OperationsChange::Identify(id), &Options::default())
+            self.change_operations(AutomationChange::Identify(id), &Options::default())
                 .await?;
         }
     }
@@ -282,7 +282,7 @@ impl Node {
             lost_secrets,
         });
         restored.left_out = left_out;
-        self.change_operations(OperationsChange::Restore(state), &Options::default())
+        self.change_operations(AutomationChange::Restore(state), &Options::default())
             .await?;
         self.cluster.compact().await;
         Ok(restored)
@@ -302,7 +302,7 @@ impl Node {
             .await?;
         Ok(self
             .cluster
-            .ask(None, Command::Keys(share))
+            .commit(None, Change::Keys(share))
             .await
             .map(drop)?)
     }

@@ -1,6 +1,6 @@
 //! Lists, restores and deletes recovery points: the trash, backups and salvage.
 
-use blixard_api::model::{DiskSpec, Generation, Name};
+use blixard_api::model::{DiskSpec, Name};
 use blixard_api::recovery::{PointRestored, Purge, RecoveryPoint, RestorePoint};
 use blixard_api::requests::Options;
 use blixard_api::storage::Backing;
@@ -8,9 +8,12 @@ use blixard_api::volume::SnapshotAction;
 
 use crate::resources::names::{Link, Localizer};
 use crate::{ApiError, Caller, Node, Result};
+use orchestrator_node::operations::Recorder;
 use orchestrator_node::storage::Storage as _;
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{ArchiveChange, Done, Footprint, Memory, ResourceError, State};
+use orchestrator_state::{
+    ArchiveChange, Done, Footprint, ForkedVolume, Memory, OperationKind, ResourceError, State,
+};
 
 impl Node {
     pub async fn list_recovery_points(&self, caller: &Caller) -> Result<Vec<RecoveryPoint>> {
@@ -31,7 +34,6 @@ impl Node {
         Ok(all)
     }
 
-    /// The caller must not cancel this, or forks stay behind.
     pub async fn restore_point(
         &self,
         caller: &Caller,
@@ -59,21 +61,27 @@ impl Node {
         restored.vm = plan.vm.as_ref().map(|it| it.spec.name.to_local());
         restored.notes.clone_from(&plan.surroundings.notes);
         restored.volumes = plan.disks.iter().map(|it| it.0.to_local()).collect();
-        let memory = plan
-            .vm
-            .as_ref()
-            .map(|it| &it.spec.name)
-            .zip(plan.memory.as_ref());
+        let vm = plan.vm.as_ref().map(|it| &it.spec.name);
+        let memory = vm.zip(plan.memory.as_ref());
         let forks = self
             .cluster
             .known()
             .look(|state| state.forks_for(&plan, snapshot.as_deref()));
-        // A repeat of an interrupted restore adopts the forks that it left.
-        let (token, mut forked) = (format!("restore-{id}"), 0);
+        let (volumes, snapshots) = self.sources_of(&forks).await?;
+        let mut recorder = self.operations.recorder(&self.cluster);
         let outcome: Result<Done> = async {
-            for (disk, backing) in &forks {
-                self.fork_synced(disk.clone(), backing, &token).await?;
-                forked += 1;
+            let name = vm.or(plan.disks.first().map(|it| &it.0));
+            let name = name.ok_or(ResourceError::NoRecoveryPoint(id))?.clone();
+            recorder
+                .begin(OperationKind::Fork {
+                    name,
+                    volumes: volumes.clone(),
+                })
+                .await?;
+            for volume in &volumes {
+                self.disks
+                    .fork_in(&volume.disk(), &volume.backing, recorder.id())
+                    .await?;
             }
             let memory = match memory {
                 Some((_, (_, saved))) => Some(self.restored_memory(saved.bytes, &forks).await?),
@@ -85,46 +93,58 @@ impl Node {
                 memory,
                 copies: plan.copies.clone(),
             };
-            Ok(self
-                .cluster
-                .submit(options.request_id.clone(), restore)
+            Ok(recorder
+                .finish(options.request_id.clone(), vec![restore.into()])
                 .await?)
         }
         .await;
-        if outcome.as_ref().is_err_and(|it| !it.is_indeterminate()) {
-            self.discard_forks(&forks[..forked]).await;
+        if outcome.is_err() {
+            recorder.undo().await;
         }
+        futures_util::future::join_all(snapshots.into_iter().map(Recorder::undo)).await;
         outcome.map(|_| restored)
     }
 
-    /// A volume in use is forked through a temporary snapshot, for which its node syncs the guest.
-    async fn fork_synced(&self, mut disk: DiskSpec, backing: &Backing, token: &str) -> Result<()> {
-        let is_in_use = |it: &Name| {
-            self.cluster
-                .known()
-                .look(|state| state.owner(it).is_some_and(|it| it.runs_at().is_some()))
-        };
-        let Some(source) = disk
-            .from
-            .as_ref()
-            .and_then(|it| it.parse().ok())
-            .filter(is_in_use)
-        else {
-            return Ok(self.disks.clone_in(&disk, backing, token).await?);
-        };
-        let (snapshot, options) = (
-            orchestrator_node::storage::automatic_snapshot(),
-            Options::default(),
-        );
-        self.volume_snapshots(&source, &SnapshotAction::Create(snapshot.clone()), &options)
-            .await?;
-        disk.from = Some(format!("{source}@{snapshot}"));
-        let forked = self.disks.clone_in(&disk, backing, token).await;
-        // One that stays is pruned like any automatic snapshot.
-        self.volume_snapshots(&source, &SnapshotAction::Delete(snapshot), &options)
-            .await
-            .ok();
-        Ok(forked?)
+    /// A volume in use is forked through a temporary snapshot, for which its node syncs the guest. Dropping a recorder deletes
+    /// its snapshot.
+    async fn sources_of(
+        &self,
+        forks: &[(DiskSpec, Backing)],
+    ) -> Result<(Vec<ForkedVolume>, Vec<Recorder>)> {
+        let (mut volumes, mut recorders) = (Vec::new(), Vec::new());
+        for (disk, backing) in forks {
+            let mut volume = ForkedVolume::new(disk, backing.clone());
+            let user = |source: Name| {
+                self.cluster.known().look(|state| {
+                    Some((
+                        state
+                            .owner(&source)
+                            .filter(|it| it.runs_at().is_some())?
+                            .spec
+                            .name
+                            .clone(),
+                        source,
+                    ))
+                })
+            };
+            if let Some((vm, source)) = volume.from.parse().ok().and_then(user) {
+                let name = orchestrator_node::storage::automatic_snapshot();
+                let mut recorder = self.operations.recorder(&self.cluster);
+                recorder
+                    .begin(OperationKind::TemporarySnapshot {
+                        vm,
+                        name: name.clone(),
+                        volumes: vec![source.clone().into()],
+                    })
+                    .await?;
+                volume.from = format!("{source}@{name}");
+                self.volume_snapshots(&source, &SnapshotAction::Create(name), &Options::default())
+                    .await?;
+                recorders.push(recorder);
+            }
+            volumes.push(volume);
+        }
+        Ok((volumes, recorders))
     }
 
     /// The last fork is the memory image, which fits the others as they are now.
@@ -141,27 +161,6 @@ impl Node {
             memory.cuts.extend(cut.map(|it| (disk.name.clone(), it)));
         }
         Ok(memory)
-    }
-
-    pub(crate) async fn discard_forks(&self, forks: &[(DiskSpec, Backing)]) {
-        // A concurrent restore of the same point shares the forks, and may have succeeded.
-        let is_used = self.read(|state| forks.iter().any(|it| state.volume(&it.0.name).is_ok()));
-        if is_used.await.unwrap_or(true) {
-            return;
-        }
-        for (DiskSpec { name, .. }, backing) in forks {
-            let discarded = match backing.class.is_glidefs() {
-                true => self.disks.discard_fork(name).await.map_err(ApiError::from),
-                false => self
-                    .disks
-                    .delete_in(name, backing, Generation(0))
-                    .await
-                    .map_err(ApiError::from),
-            };
-            if let Err(error) = discarded {
-                tracing::warn!(disk = %name, error = error.message, "cannot clean up the disk of a failed restore; delete it manually");
-            }
-        }
     }
 
     /// Returns before the store is cleaned up. The point is listed until then.

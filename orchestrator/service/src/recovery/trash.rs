@@ -53,7 +53,7 @@ impl Node {
     fn is_fenced(&self) -> bool {
         self.cluster
             .known()
-            .look(|state| state.operations.is_fenced)
+            .look(|state| state.automation.is_fenced)
     }
 
     async fn age_trash(&self) {

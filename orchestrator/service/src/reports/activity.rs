@@ -1,10 +1,9 @@
 //! Collects the resource usage of running VMs from all nodes.
 
-use blixard_api::model::{Name, NodeId};
+use blixard_api::model::Name;
 use blixard_api::requests::Options;
 use blixard_api::resources::VmActivity;
 use futures_util::future::join_all;
-use hyper::Method;
 
 use crate::Node;
 use orchestrator_vmm::{Hypervisor, VmInstance};
@@ -14,25 +13,16 @@ impl<H: Hypervisor, S> Node<H, S> {
     pub async fn activity(&self, options: &Options) -> Vec<VmActivity> {
         let mut found = self.local_activity().await.unwrap_or_default();
         if !options.passed_on {
-            let requests = self.cluster.known().look(|state| {
-                let others = state
-                    .nodes
+            let peers = self.peers();
+            let requests = join_all(
+                peers
                     .iter()
-                    .filter(|(id, it)| **id != self.cluster.me && !it.is_lost);
-                join_all(others.map(|(id, _)| self.remote_activity(*id)))
-            });
+                    .map(|it| it.get::<Vec<VmActivity>>("/v1/activity")),
+            );
             found.extend(requests.await.into_iter().flatten().flatten());
             found.sort_by(|a, b| a.name.cmp(&b.name));
         }
         found
-    }
-
-    async fn remote_activity(&self, node: NodeId) -> Option<Vec<VmActivity>> {
-        let client = self.cluster.client(node).ok()?;
-        client
-            .ask(Method::GET, "/v1/activity?passed_on=true", None)
-            .await
-            .ok()
     }
 
     async fn local_activity(&self) -> Option<Vec<VmActivity>> {

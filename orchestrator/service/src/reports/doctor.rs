@@ -18,6 +18,9 @@ const GLIDEFS_WAIT_MAX: Duration = Duration::from_secs(2);
 const FREE_BYTES_MIN: u64 = 2 << 30;
 /// VMs that one check names.
 const NAMED_MAX: usize = 10;
+/// Open files of the daemon or of GlideFS: sockets to the hypervisor, the guest and its disks, and room for clients.
+const FILES_PER_VM: u64 = 16;
+const FILES_MIN: u64 = 1024;
 const CLOCK_SKEW_MS_MAX: u64 = 30_000;
 
 struct Report {
@@ -67,9 +70,9 @@ impl Node {
             let silent = Vec::from_iter(silent).join(", ");
             report.check("nodes", silent.is_empty(), Severity::Failed, format!("no report from {silent}; start or upgrade blixardd there, or run `blixard cluster remove`"));
             report.check("version", state.schema == SCHEMA, Severity::Warning, "some nodes run an older blixardd; run `blixard cluster upgrade`");
-            report.check("fence", !state.operations.is_fenced, Severity::Failed, ResourceError::Fenced);
+            report.check("fence", !state.automation.is_fenced, Severity::Failed, ResourceError::Fenced);
             report.check("CA", !state.keys.is_rotating(), Severity::Warning, crate::actions::nodes::pending_rotation(state).unwrap_or_default());
-            let problems = state.operations.backups.values().filter_map(|it| crate::recovery::backups::problem(it, now_ms()));
+            let problems = state.automation.backups.values().filter_map(|it| crate::recovery::backups::problem(it, now_ms()));
             let problems = Vec::from_iter(problems).join("; ");
             report.check("backups", problems.is_empty(), Severity::Warning, format!("{problems}; see `blixard backup list`"));
             let salvage = Vec::from_iter(state.salvage_notes().take(NAMED_MAX).map(|(vm, note)| format!("VM `{vm}`: {note}"))).join(". ");
@@ -77,7 +80,7 @@ impl Node {
             let waiting = state.failing_over().filter_map(|vm| Some(format!("VM `{}` is {}", vm.spec.name, state.failover_obstacle(vm)?)));
             let waiting = Vec::from_iter(waiting.take(NAMED_MAX)).join(". ");
             report.check("failover", waiting.is_empty(), Severity::Warning, waiting);
-            report.check("gitops", state.operations.git.values().all(|it| it.sync.error.is_none()), Severity::Warning, "a sync failed; see `blixard gitops list`");
+            report.check("gitops", state.automation.git.values().all(|it| it.sync.error.is_none()), Severity::Warning, "a sync failed; see `blixard gitops list`");
             let disks = state.vms.values().flat_map(|vm| crate::views::warnings(state, vm).map(|it| format!("VM `{}`: {it}", vm.spec.name)));
             let disks = Vec::from_iter(disks.take(NAMED_MAX)).join(". ");
             report.check("disks", disks.is_empty(), Severity::Warning, disks);
@@ -126,6 +129,7 @@ impl Node {
             "the last one failed; see blixardd's log",
         );
         self.check_installation(&mut report);
+        self.check_host_limits(&mut report);
         report.all
     }
 
@@ -156,6 +160,28 @@ impl Node {
                 Severity::Warning,
                 advice,
             );
+        }
+    }
+
+    fn check_host_limits(&self, report: &mut Report) {
+        let (vms, addresses) = self.cluster.known().look(|state| {
+            (
+                state.on(self.cluster.me).count() as u64,
+                state
+                    .vms
+                    .values()
+                    .filter(|it| it.guest.address.is_some())
+                    .count() as u64,
+            )
+        });
+        let files = FILES_MIN + FILES_PER_VM * vms;
+        let has_files = rustix::process::getrlimit(rustix::process::Resource::Nofile)
+            .current
+            .is_none_or(|it| it >= files);
+        report.check("open files", has_files, Severity::Warning, format!("its {vms} VMs need a limit of at least {files}; raise the hard limit, as with `LimitNOFILE=524288` in systemd"));
+        if let Some(limit) = orchestrator_network::host::neighbour_limit().filter(|_| addresses > 0)
+        {
+            report.check("neighbour table", limit >= 2 * addresses, Severity::Warning, format!("it holds {limit} entries, and the networks have {addresses} VMs; raise `net.ipv4.neigh.default.gc_thresh3`"));
         }
     }
 
@@ -256,7 +282,7 @@ fn features_in_use(state: &State) -> Vec<&'static str> {
         ("networks", !state.networks.is_empty()),
         ("shares", settings().any(|it| !it.shares.is_empty())),
         ("runners", settings().any(|it| it.runner.is_some())),
-        ("gitops", !state.operations.git.is_empty()),
+        ("gitops", !state.automation.git.is_empty()),
         ("ceph", state.ceph.access.is_some()),
         (
             "cephfs",

@@ -350,7 +350,7 @@ fn workload_metrics(scrape: &mut Scrape, state: &State) {
 fn automation_metrics(scrape: &mut Scrape, state: &State) {
     let sources = || {
         state
-            .operations
+            .automation
             .git
             .values()
             .map(|it| (identity(state, "source", Kind::Gitops, &it.name), &it.sync))
@@ -367,7 +367,7 @@ fn automation_metrics(scrape: &mut Scrape, state: &State) {
     );
     let policies = || {
         state
-            .operations
+            .automation
             .backups
             .values()
             .map(|it| (identity(state, "policy", Kind::Backup, &it.name), it))

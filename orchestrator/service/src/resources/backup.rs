@@ -10,7 +10,7 @@ use super::{Deletion, Host, Localizer, Rules};
 use crate::recovery::backups::next_ms;
 use crate::{ApiError, Node, Result};
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Command, Done, Kind, OperationsChange, State};
+use orchestrator_state::{AutomationChange, Change, Done, Kind, State};
 
 /// The key is a part of each snapshot's name, which has at most 63 characters.
 const KEY_CHARS_MAX: usize = 40;
@@ -20,7 +20,7 @@ impl Rules for kinds::Backup {
     const SAMPLE: [&str; 2] = [r#"{"schedule": "0 3 * * *", "keep": 1}"#, r#"{"keep": 2}"#];
 
     fn statuses(state: &State, key: &Name) -> Vec<Self::Status> {
-        Vec::from_iter(state.operations.backups.get(key).map(|it| {
+        Vec::from_iter(state.automation.backups.get(key).map(|it| {
             let mut status = PolicyStatus::from(it.clone());
             status.left_out = state.archive.left_out.get(key).cloned().unwrap_or_default();
             status
@@ -39,7 +39,7 @@ impl Rules for kinds::Backup {
     }
 
     fn current(state: &State, key: &Name) -> Option<Self::Spec> {
-        Some(state.operations.backups.get(key)?.policy.clone())
+        Some(state.automation.backups.get(key)?.policy.clone())
     }
 
     fn validate(_: &State, spec: &Self::Spec) -> Result<()> {
@@ -82,12 +82,12 @@ impl Rules for kinds::Backup {
         }
     }
 
-    fn commands(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Command>> {
-        Ok(vec![Command::Operations(OperationsChange::PutBackup(spec))])
+    fn changes(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Change>> {
+        Ok(vec![Change::Automation(AutomationChange::PutBackup(spec))])
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
-        node.change_operations(OperationsChange::Delete(Kind::Backup, key), options)
+        node.change_operations(AutomationChange::Delete(Kind::Backup, key), options)
             .await
     }
 }

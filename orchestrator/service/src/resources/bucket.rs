@@ -8,7 +8,7 @@ use blixard_api::requests::Options;
 
 use super::{Deletion, Host, Localizer, Rules, names};
 use crate::{ApiError, Node, Result};
-use orchestrator_state::{CephChange, Command, Done, Footprint, Kind, State};
+use orchestrator_state::{CephChange, Change, Done, Footprint, Kind, State};
 
 impl Rules for kinds::Bucket {
     const SAMPLE: [&str; 2] = ["{}", r#"{"versioning": true}"#];
@@ -42,8 +42,8 @@ impl Rules for kinds::Bucket {
         footprint
     }
 
-    fn commands(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Command>> {
-        Ok(vec![Command::Ceph(CephChange::PutBucket {
+    fn changes(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Change>> {
+        Ok(vec![Change::Ceph(CephChange::PutBucket {
             spec,
             secrets: std::array::from_fn(|_| SecretValue(String::new())),
         })])
@@ -61,7 +61,7 @@ impl Rules for kinds::Bucket {
             secret.0 = node.cluster.seal(&secret.0).await?;
         }
         node.propose(
-            Command::Ceph(CephChange::PutBucket { spec, secrets }),
+            Change::Ceph(CephChange::PutBucket { spec, secrets }),
             options,
         )
         .await
@@ -77,7 +77,7 @@ impl Rules for kinds::Bucket {
             .delete_bucket(&key)
             .await
             .map_err(ApiError::conflict)?;
-        node.propose(Command::Ceph(CephChange::DeleteBucket(key)), options)
+        node.propose(Change::Ceph(CephChange::DeleteBucket(key)), options)
             .await
     }
 }

@@ -7,7 +7,7 @@ use blixard_api::requests::Options;
 
 use super::{Deletion, Diff, Host, Localizer, Rules, Visit};
 use crate::{Node, Result};
-use orchestrator_state::{Command, DeploymentChange, Done, Footprint, Kind, State};
+use orchestrator_state::{Change, DeploymentChange, Done, Footprint, Kind, State};
 
 impl Rules for kinds::Deployment {
     const SAMPLE: [&str; 2] = [
@@ -87,8 +87,8 @@ impl Rules for kinds::Deployment {
         node.check_spec(&spec.template).await
     }
 
-    fn commands(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Command>> {
-        Ok(vec![Command::Deployment(DeploymentChange::Put(spec))])
+    fn changes(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Change>> {
+        Ok(vec![Change::Deployment(DeploymentChange::Put(spec))])
     }
 
     fn is_deleting(state: &State, key: &Name) -> bool {
@@ -100,7 +100,7 @@ impl Rules for kinds::Deployment {
 
     async fn delete(node: &Node, key: Name, how: Deletion, options: &Options) -> Result<Done> {
         node.propose(
-            Command::Deployment(DeploymentChange::Delete {
+            Change::Deployment(DeploymentChange::Delete {
                 name: key,
                 keep_disks: how.keep_disks,
             }),

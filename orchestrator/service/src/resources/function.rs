@@ -13,7 +13,7 @@ use crate::{ApiError, Node, Result};
 use orchestrator_node::functions::NodeUsage;
 use orchestrator_node::functions::triggers::cron;
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Command, Done, Footprint, FunctionChange, Kind, State};
+use orchestrator_state::{Change, Done, Footprint, FunctionChange, Kind, State};
 
 impl Rules for kinds::Function {
     const IS_CREATED_FROM_SPEC: bool = false;
@@ -141,13 +141,13 @@ impl Rules for kinds::Function {
         .await
     }
 
-    fn commands(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Command>> {
+    fn changes(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Change>> {
         let (spec, id) = (Box::new(spec), host.random_id());
         if state
             .function(&spec.name)
             .is_ok_and(|it| it.spec.version_settings() == spec.version_settings())
         {
-            return Ok(vec![Command::Function(FunctionChange::Configure(spec))]);
+            return Ok(vec![Change::Function(FunctionChange::Configure(spec))]);
         }
         let version = Box::new(next_version(state, &spec, id.clone(), id.clone()));
         let begin = FunctionChange::Begin {
@@ -156,8 +156,8 @@ impl Rules for kinds::Function {
             node: host.node,
         };
         Ok(vec![
-            Command::Function(begin),
-            Command::Function(FunctionChange::Publish {
+            Change::Function(begin),
+            Change::Function(FunctionChange::Publish {
                 spec,
                 version,
                 percent: 100,

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{Deletion, Host, Link, Localizer, Rules, Visit};
 use crate::{ApiError, Node, Result};
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Command, Done, Kind, OperationsChange, ResourceError, State};
+use orchestrator_state::{AutomationChange, Change, Done, Kind, ResourceError, State};
 
 impl Rules for kinds::Gitops {
     const WRITER: AccessRole = AccessRole::Admin;
@@ -22,7 +22,7 @@ impl Rules for kinds::Gitops {
     ];
 
     fn statuses(state: &State, key: &Name) -> Vec<Self::Status> {
-        Vec::from_iter(state.operations.git.get(key).cloned())
+        Vec::from_iter(state.automation.git.get(key).cloned())
     }
 
     fn localize(status: &mut Self::Status, names: &Localizer<'_>) {
@@ -31,7 +31,7 @@ impl Rules for kinds::Gitops {
     }
 
     fn current(state: &State, key: &Name) -> Option<Self::Spec> {
-        Some(state.operations.git.get(key)?.source.clone())
+        Some(state.automation.git.get(key)?.source.clone())
     }
 
     fn namespace_field(spec: &mut Self::Spec) -> Option<&mut Option<Name>> {
@@ -70,14 +70,14 @@ impl Rules for kinds::Gitops {
             .try_for_each(|it| state.require(Kind::Secret, it))?)
     }
 
-    fn commands(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Command>> {
-        Ok(vec![Command::Operations(OperationsChange::PutGit(
+    fn changes(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Change>> {
+        Ok(vec![Change::Automation(AutomationChange::PutGit(
             Box::new(spec),
         ))])
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
-        node.change_operations(OperationsChange::Delete(Kind::Gitops, key), options)
+        node.change_operations(AutomationChange::Delete(Kind::Gitops, key), options)
             .await
     }
 }

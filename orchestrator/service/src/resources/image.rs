@@ -8,7 +8,7 @@ use blixard_api::requests::Options;
 
 use super::{Deletion, Diff, Host, Localizer, Rules};
 use crate::{ApiError, Node, Result};
-use orchestrator_state::{Command, Done, ImageChange, Kind, State};
+use orchestrator_state::{Change, Done, ImageChange, Kind, State};
 
 impl Rules for kinds::Image {
     const IS_CREATED_FROM_SPEC: bool = false;
@@ -38,7 +38,7 @@ impl Rules for kinds::Image {
         }
     }
 
-    fn commands(_: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Command>> {
+    fn changes(_: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Change>> {
         let id = host.random_id();
         let image = Image {
             id: id.clone(),
@@ -52,8 +52,8 @@ impl Rules for kinds::Image {
             origin: None,
         };
         Ok(vec![
-            Command::Image(ImageChange::Add(image)),
-            Command::Image(ImageChange::Ready { id }),
+            Change::Image(ImageChange::Add(image)),
+            Change::Image(ImageChange::Ready { id }),
         ])
     }
 

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::{Deletion, Diff, Host, Link, Localizer, Rules, Visit, confine_port};
 use crate::{ApiError, Node, Result};
 use orchestrator_cluster::identity::provider;
-use orchestrator_state::{Command, Done, Kind, RouteChange, State};
+use orchestrator_state::{Change, Done, Kind, RouteChange, State};
 
 const PEM_BYTES_MAX: usize = 64 << 10;
 
@@ -74,7 +74,7 @@ impl Rules for kinds::Ingress {
         Diff::of::<Self>(state, &without_key(spec))
     }
 
-    fn displaced(state: &State, spec: &Self::Spec) -> Option<(Name, Command)> {
+    fn displaced(state: &State, spec: &Self::Spec) -> Option<(Name, Change)> {
         let route = (spec.port(), &spec.host, spec.prefix());
         let old = state
             .ingresses
@@ -82,7 +82,7 @@ impl Rules for kinds::Ingress {
             .find(|it| (it.port(), &it.host, it.prefix()) == route)?;
         Some((
             old.name.clone(),
-            Command::Route(RouteChange::DeleteIngress(old.name.clone())),
+            Change::Route(RouteChange::DeleteIngress(old.name.clone())),
         ))
     }
 
@@ -95,12 +95,12 @@ impl Rules for kinds::Ingress {
         Ok(())
     }
 
-    fn commands(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Command>> {
-        Ok(vec![Command::Route(RouteChange::PutIngress(spec))])
+    fn changes(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Change>> {
+        Ok(vec![Change::Route(RouteChange::PutIngress(spec))])
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
-        node.propose(Command::Route(RouteChange::DeleteIngress(key)), options)
+        node.propose(Change::Route(RouteChange::DeleteIngress(key)), options)
             .await
     }
 }

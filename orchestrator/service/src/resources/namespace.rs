@@ -9,7 +9,7 @@ use blixard_api::requests::Options;
 
 use super::{Deletion, Host, Localizer, Rules};
 use crate::{ApiError, Caller, Node, Result};
-use orchestrator_state::{Command, Done, Kind, State, TenancyChange};
+use orchestrator_state::{Change, Done, Kind, State, TenancyChange};
 
 impl Rules for kinds::Namespace {
     const WRITER: AccessRole = AccessRole::Admin;
@@ -43,8 +43,8 @@ impl Rules for kinds::Namespace {
         caller.token.namespace.as_ref().is_none_or(|it| it == key)
     }
 
-    fn commands(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Command>> {
-        Ok(vec![Command::Tenancy(TenancyChange::PutNamespace(
+    fn changes(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Change>> {
+        Ok(vec![Change::Tenancy(TenancyChange::PutNamespace(
             Box::new(spec),
         ))])
     }
@@ -56,7 +56,7 @@ impl Rules for kinds::Namespace {
             ));
         }
         node.propose(
-            Command::Tenancy(TenancyChange::DeleteNamespace(key)),
+            Change::Tenancy(TenancyChange::DeleteNamespace(key)),
             options,
         )
         .await

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{Deletion, Host, Localizer, Rules};
 use crate::{ApiError, Node, Result};
 use orchestrator_network::host;
-use orchestrator_state::{Command, Done, NetworkChange, State};
+use orchestrator_state::{Change, Done, NetworkChange, State};
 use orchestrator_state::{DEFAULT_POOL, DEFAULT_PREFIX};
 
 /// What a new network has to fit in with on this host.
@@ -91,7 +91,7 @@ impl Rules for kinds::Network {
         Ok(())
     }
 
-    fn commands(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Command>> {
+    fn changes(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Change>> {
         let subnet = match spec.subnet {
             // The state machine accepts it for the same network, and names any other.
             Some(subnet) if state.networks.values().any(|it| it.overlaps(subnet)) => subnet,
@@ -105,7 +105,7 @@ impl Rules for kinds::Network {
             return Err(ApiError::invalid("`mtu` must be 576 to 9000"));
         }
         let vni = ((host.random & 0xff_ffff) as u32).max(1);
-        Ok(vec![Command::Network(NetworkChange::Put {
+        Ok(vec![Change::Network(NetworkChange::Put {
             name: spec.name,
             vni,
             subnet,
@@ -116,7 +116,7 @@ impl Rules for kinds::Network {
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
         node.propose(
-            Command::Network(NetworkChange::Delete { name: key }),
+            Change::Network(NetworkChange::Delete { name: key }),
             options,
         )
         .await

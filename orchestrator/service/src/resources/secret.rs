@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{Deletion, Host, Localizer, Rules};
 use crate::actions::functions::SECRET_BYTES_MAX;
 use crate::{ApiError, Node, Result};
-use orchestrator_state::{Command, Done, FunctionChange, Kind, State};
+use orchestrator_state::{Change, Done, FunctionChange, Kind, State};
 
 impl Rules for kinds::Secret {
     const SAMPLE: [&str; 2] = [r#"{"value": "a"}"#, r#"{"value": "b"}"#];
@@ -45,8 +45,8 @@ impl Rules for kinds::Secret {
         Ok(())
     }
 
-    fn commands(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Command>> {
-        Ok(vec![Command::Function(FunctionChange::Secret {
+    fn changes(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Change>> {
+        Ok(vec![Change::Function(FunctionChange::Secret {
             name: spec.name,
             value: Some(spec.value),
         })])

@@ -7,7 +7,7 @@ use blixard_api::requests::Options;
 
 use super::{Deletion, Host, Localizer, Rules, confine_port};
 use crate::{ApiError, Node, Result};
-use orchestrator_state::{Command, Done, RouteChange, State, Vm};
+use orchestrator_state::{Change, Done, RouteChange, State, Vm};
 
 const SELECTOR_LABELS_MAX: usize = 16;
 
@@ -56,7 +56,7 @@ impl Rules for kinds::Service {
             .map_or(Ok(()), confine_port)
     }
 
-    fn displaced(state: &State, spec: &Self::Spec) -> Option<(Name, Command)> {
+    fn displaced(state: &State, spec: &Self::Spec) -> Option<(Name, Change)> {
         let port = spec.listen?;
         let mut old = state
             .services
@@ -67,7 +67,7 @@ impl Rules for kinds::Service {
         old.listen = None;
         Some((
             old.name.clone(),
-            Command::Route(RouteChange::PutService(old)),
+            Change::Route(RouteChange::PutService(old)),
         ))
     }
 
@@ -79,12 +79,12 @@ impl Rules for kinds::Service {
         .await
     }
 
-    fn commands(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Command>> {
-        Ok(vec![Command::Route(RouteChange::PutService(spec))])
+    fn changes(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Change>> {
+        Ok(vec![Change::Route(RouteChange::PutService(spec))])
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
-        node.propose(Command::Route(RouteChange::DeleteService(key)), options)
+        node.propose(Change::Route(RouteChange::DeleteService(key)), options)
             .await
     }
 }

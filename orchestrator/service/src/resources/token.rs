@@ -11,7 +11,7 @@ use super::{Deletion, Host, Localizer, Rules};
 use crate::access::authorization::LOCAL_USER;
 use crate::random_token;
 use crate::{ApiError, Caller, Node, Result};
-use orchestrator_state::{Command, Done, State, TenancyChange};
+use orchestrator_state::{Change, Done, State, TenancyChange};
 
 impl Rules for kinds::Token {
     const READER: AccessRole = AccessRole::Admin;
@@ -58,8 +58,8 @@ impl Rules for kinds::Token {
     }
 
     /// Uses a placeholder hash, whose length ensures that it matches no secret.
-    fn commands(_: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Command>> {
-        Ok(vec![Command::Tenancy(TenancyChange::CreateToken {
+    fn changes(_: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Change>> {
+        Ok(vec![Change::Tenancy(TenancyChange::CreateToken {
             token: spec,
             hash: host.random.to_string(),
         })])
@@ -72,7 +72,7 @@ impl Rules for kinds::Token {
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
-        node.propose(Command::Tenancy(TenancyChange::RevokeToken(key)), options)
+        node.propose(Change::Tenancy(TenancyChange::RevokeToken(key)), options)
             .await
     }
 }
@@ -87,9 +87,9 @@ impl Node {
         let secret = format!("blx_{}", random_token()?);
         let hash = blake3::hash(secret.as_bytes()).to_string();
         self.cluster
-            .ask(
+            .commit(
                 None,
-                Command::Tenancy(TenancyChange::CreateToken { token, hash }),
+                Change::Tenancy(TenancyChange::CreateToken { token, hash }),
             )
             .await?;
         Ok(secret)

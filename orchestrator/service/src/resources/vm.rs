@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::{Deletion, Diff, Host, Link, Localizer, Rules, Visit, confine_port, names};
 use crate::views;
 use crate::{ApiError, Node, Result, admission};
-use orchestrator_state::{Command, Define, Done, Footprint, Kind, State, Vm, Wanted};
+use orchestrator_state::{Change, Define, Done, Footprint, Kind, State, Vm, VmChange, Wanted};
 
 impl Rules for kinds::Vm {
     const SAMPLE: [&str; 2] = [
@@ -143,19 +143,19 @@ impl Rules for kinds::Vm {
         node.check_spec(spec).await
     }
 
-    fn commands(state: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Command>> {
+    fn changes(state: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Change>> {
         let how = if state.vms.contains_key(&spec.spec.name) {
             Define::Change
         } else {
             Define::Create
         };
-        Ok(vec![Command::define(spec, how)])
+        Ok(vec![VmChange::define(spec, how).into()])
     }
 
     fn simulate(state: &mut State, spec: Self::Spec, host: &Host) -> Result<()> {
         match state.vms.contains_key(&spec.spec.name) {
             true => Ok(state.redefine_for_dry_run(spec)?),
-            false => admission::simulate(state, Self::commands(state, spec, host)?),
+            false => admission::simulate(state, Self::changes(state, spec, host)?),
         }
     }
 

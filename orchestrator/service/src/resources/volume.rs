@@ -13,7 +13,7 @@ use crate::actions::ceph::choose_backing;
 use crate::actions::volumes::{check_growth, resolve_source};
 use crate::{Node, Result, admission};
 use orchestrator_state::{
-    Access, Command, Done, Footprint, Kind, State, VolumeChange, VolumeOutcome,
+    Access, Change, Done, Footprint, Kind, State, VolumeChange, VolumeOutcome,
 };
 
 impl Rules for kinds::Volume {
@@ -123,11 +123,11 @@ impl Rules for kinds::Volume {
         }
     }
 
-    fn commands(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Command>> {
+    fn changes(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Change>> {
         let (name, token) = (spec.disk.name.clone(), host.random.to_string());
         state.check_volume_quota(&spec.disk)?;
         if state.owner(&name).is_some() {
-            return Ok(vec![Command::Volume(VolumeChange::Keep { name })]);
+            return Ok(vec![Change::Volume(VolumeChange::Keep { name })]);
         }
         let outcome = VolumeOutcome::Exists {
             size_gb: state.new_disk_gb(&spec.disk),
@@ -139,8 +139,8 @@ impl Rules for kinds::Volume {
             access: Access::Detached,
         };
         Ok(vec![
-            Command::Volume(lock),
-            Command::Volume(VolumeChange::Unlock {
+            Change::Volume(lock),
+            Change::Volume(VolumeChange::Unlock {
                 name,
                 token,
                 outcome,
@@ -151,7 +151,7 @@ impl Rules for kinds::Volume {
     fn simulate(state: &mut State, spec: Self::Spec, host: &Host) -> Result<()> {
         let assignment =
             choose_backing(state, &spec)?.map(|it| (spec.disk.name.clone(), it.into()));
-        admission::simulate(state, Self::commands(state, spec, host)?)?;
+        admission::simulate(state, Self::changes(state, spec, host)?)?;
         state.ceph.volumes.extend(assignment);
         Ok(())
     }

@@ -9,10 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{sandbox_id, templates};
 use crate::{ApiError, Caller, Node, Result, random_token};
-use orchestrator_node::storage::Storage as _;
-use orchestrator_state::{
-    Phase, Role, Sandbox, SandboxChange, TEMPLATE_SNAPSHOT, Template, Vm, Wanted,
-};
+use orchestrator_node::operations::{Fork, Recorder, Task};
+use orchestrator_state::{OperationKind, Phase, Role, Sandbox, Template, Vm, Wanted};
 
 const FORKS_MAX: u32 = 100;
 
@@ -57,7 +55,8 @@ impl Node {
         if !(1..=FORKS_MAX).contains(&count) {
             return Err(ApiError::invalid("`count` must be from 1 to 100"));
         }
-        let snapshot = &self.take_temporary_snapshot(source, true).await?;
+        let (snapshot, recorder) = self.take_temporary_snapshot(source, true).await?;
+        let snapshot = &snapshot;
         let forks = (0..count).map(|_| async move {
             let id = sandbox_id(None);
             self.start_fork(caller, &id, (source, snapshot), Box::new(sandbox.clone()))
@@ -65,7 +64,7 @@ impl Node {
                 .map(|()| id)
         });
         let forks = join_all(forks).await;
-        self.delete_temporary_snapshot(source, snapshot).await;
+        recorder.undo().await;
         Ok(forks)
     }
 
@@ -92,7 +91,8 @@ impl Node {
             ..Template::default()
         };
 
-        let snapshot = &self.take_temporary_snapshot(source, has_memory).await?;
+        let (snapshot, recorder) = self.take_temporary_snapshot(source, has_memory).await?;
+        let snapshot = &snapshot;
         let offshoot = Offshoot::new(
             source,
             snapshot,
@@ -100,7 +100,7 @@ impl Node {
             Role::Template(Box::new(template)),
         )?;
         let forked = self.fork_into(offshoot, &Options::default()).await;
-        self.delete_temporary_snapshot(source, snapshot).await;
+        recorder.undo().await;
         forked.map(|()| reference)
     }
 
@@ -112,69 +112,45 @@ impl Node {
                     .vms
                     .get(&offshoot.source)
                     .filter(|it| it.phase != Phase::Asleep);
-                state.may_create(&offshoot.vm).map(|()| {
-                    (
-                        source.and_then(Vm::disks_are_on),
-                        state
-                            .checkpoint(&offshoot.source, &offshoot.snapshot)
-                            .is_some(),
-                    )
-                })
+                (
+                    source.and_then(Vm::disks_are_on),
+                    state
+                        .checkpoint(&offshoot.source, &offshoot.snapshot)
+                        .is_some(),
+                )
             })
-            .await??;
+            .await?;
         if let Some(other) = self.forward_to(owner, options)? {
             other
-                .ask_with_code::<()>(
-                    Method::POST,
-                    "/cluster/fork?passed_on=true",
-                    Some(&serde_json::json!(offshoot)),
-                )
+                .send::<()>(Method::POST, "/cluster/fork", &offshoot)
                 .await?;
             return self.read(|_| ()).await;
         }
-        let (
-            Offshoot {
-                source,
-                snapshot,
-                vm,
-                role,
-                boots,
-            },
-            id,
-        ) = (&offshoot, &random_token()?);
-        let from = (has_memory && !boots).then_some((source, snapshot.as_str()));
-        let create = |mut memory: Option<(Box<orchestrator_state::Checkpoint>, _)>| async move {
-            if matches!(role, Role::Template(_)) {
-                let disks = vm.spec.disks.iter().map(|it| it.name.clone());
-                let volumes =
-                    Vec::from_iter(disks.chain(memory.as_ref().map(|_| vm.spec.name.of_memory())));
-                for volume in volumes {
-                    self.disks.take_snapshot(&volume, TEMPLATE_SNAPSHOT).await?;
-                    self.disks.release(&volume).await?;
-                }
-                if let Some((checkpoint, _)) = &mut memory {
-                    checkpoint.vm = (**vm).clone();
-                    checkpoint.taken_at = self.snapshot_times(&vm.spec, TEMPLATE_SNAPSHOT).await?;
-                }
-            }
-            Ok(self
-                .cluster
-                .submit(
-                    Some(id.clone()),
-                    SandboxChange::Create {
-                        vm: vm.clone(),
-                        memory,
-                        role: role.clone(),
-                    },
-                )
-                .await?)
+        let Offshoot {
+            source,
+            snapshot,
+            vm,
+            role,
+            boots,
+        } = offshoot;
+        let key = vm.spec.name.clone();
+        let fork = Fork {
+            source,
+            snapshot: Some(snapshot),
+            with_memory: has_memory && !boots,
+            role: Some((vm, role)),
         };
-        self.fork_volumes(&vm.spec, from, id, create).await?;
-        self.read(|_| ()).await
+        self.run_task(&key, Task::Fork(Box::new(fork)), &Options::default())
+            .await
+            .map(drop)
     }
 
-    /// The forks count toward the quota instead.
-    async fn take_temporary_snapshot(&self, vm: &Vm, has_memory: bool) -> Result<String> {
+    /// The snapshot is deleted when the recorder is dropped. It does not count toward the quota, because its forks do.
+    async fn take_temporary_snapshot(
+        &self,
+        vm: &Vm,
+        has_memory: bool,
+    ) -> Result<(String, Recorder)> {
         let (key, options) = (&vm.spec.name, &Options::default());
         let request = TakeSnapshot {
             name: format!("fork-{}", &random_token()?[..16]),
@@ -183,6 +159,20 @@ impl Node {
             !matches!(it.phase, Phase::Starting | Phase::Stopping) && it.moving.is_none()
         })
         .await?;
+        let mut recorder = self.operations.recorder(&self.cluster);
+        let volumes = vm
+            .spec
+            .disks
+            .iter()
+            .map(|it| it.name.clone())
+            .chain(has_memory.then(|| key.of_memory()));
+        recorder
+            .begin(OperationKind::TemporarySnapshot {
+                vm: key.clone(),
+                name: request.name.clone(),
+                volumes: volumes.map(Into::into).collect(),
+            })
+            .await?;
         let taken = match has_memory && matches!(vm.wanted, Wanted::Running | Wanted::Suspended) {
             true => {
                 self.checkpoint_vm(&uncounted(), key, request, options)
@@ -193,16 +183,7 @@ impl Node {
                     .await?
             }
         };
-        Ok(taken.name)
-    }
-
-    async fn delete_temporary_snapshot(&self, vm: &Vm, snapshot: &str) {
-        if let Err(error) = self
-            .delete_vm_snapshot(&uncounted(), &vm.spec.name, snapshot, &Options::default())
-            .await
-        {
-            tracing::warn!(vm = %vm.spec.name, snapshot, %error, "cannot delete a temporary snapshot; it is deleted with the sandbox");
-        }
+        Ok((taken.name, recorder))
     }
 }
 

@@ -29,8 +29,8 @@ impl Node {
             })
         };
         if find().is_none() && BUILT_IN.contains(&name.as_str()) {
-            let _hold = self
-                .holds
+            let _lock = self
+                .name_locks
                 .acquire(
                     &IMAGE
                         .parse::<Name>()

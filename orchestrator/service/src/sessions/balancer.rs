@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use crate::{ApiError, Node, Result};
 use orchestrator_cluster::raft::Cluster;
 use orchestrator_network::Source;
-use orchestrator_state::{Command, Endpoints, State};
+use orchestrator_state::{Endpoints, State, VmChange};
 use orchestrator_vmm::Hypervisor;
 
 /// Clients that wait for one service on one port of a node. Further ones are refused, so that other services on that port
@@ -106,7 +106,7 @@ impl Balancer {
                 Choice::Wake(vm) => {
                     if let Ok(_waking) = self.waking.try_acquire() {
                         cause = cluster
-                            .ask(None, Command::Wake { vm })
+                            .commit(None, VmChange::Wake { vm })
                             .await
                             .err()
                             .map(|it| it.to_string());

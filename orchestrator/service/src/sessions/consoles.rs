@@ -22,8 +22,7 @@ impl<H: Hypervisor, S> Node<H, S> {
     pub async fn console_log(&self, name: &Name, options: &Options) -> Result<Vec<u8>> {
         let node = self.last_known_vm(name).await?.disks_are_on();
         if let Some(other) = self.forward_to(node, options)? {
-            let path = format!("/v1/vms/{name}/log?passed_on=true");
-            return Ok(other.bytes(&path).await?.to_vec());
+            return other.bytes(&format!("/v1/vms/{name}/log")).await;
         }
         // A log here could be from a deleted VM of the same name.
         node.ok_or_else(|| ApiError::not_found(format!("VM `{name}` has no console log yet")))?;
@@ -44,10 +43,7 @@ impl<H: Hypervisor, S> Node<H, S> {
     ) -> Result<Vec<u8>> {
         let vm = self.last_known_vm(name).await?;
         if let Some(other) = self.forward_to(vm.disks_are_on(), options)? {
-            return Ok(other
-                .bytes(&format!("{}&passed_on=true", cursor.path(name)))
-                .await?
-                .to_vec());
+            return other.bytes(&cursor.path(name)).await;
         }
         let generation = vm.placement.map_or(cursor.generation, |it| it.generation.0);
         let offset = cursor.offset.map_or(Some(0), |it| {
@@ -88,8 +84,7 @@ impl<H: Hypervisor, S> Node<H, S> {
             .placement
             .ok_or_else(stopped)?;
         if let Some(other) = self.forward_to(Some(placement.node), options)? {
-            let path = format!("/v1/vms/{name}/console?passed_on=true");
-            return Ok(Box::new(other.open(&path).await?));
+            return other.open(&format!("/v1/vms/{name}/console")).await;
         }
         let Some(session) = self.consoles.acquire(name).await else {
             return Err(ApiError::conflict(format!(

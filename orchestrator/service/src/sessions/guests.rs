@@ -1,4 +1,4 @@
-//! Requests to a VM's guest agent: sessions for clients, and filesystem freezes for snapshots.
+//! Requests to a VM's guest agent for clients.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -8,21 +8,20 @@ use blixard_api::guest;
 use blixard_api::image::Part;
 use blixard_api::model::{Generation, Name, NodeId};
 use blixard_api::requests::Options;
-use blixard_guest::protocol::{DATA_BYTES_MAX, Message, Request};
+use blixard_guest::protocol::{DATA_BYTES_MAX, Message};
 use hyper::StatusCode;
 use tokio::io::{BufReader, DuplexStream};
 use tokio::time::timeout;
 
 use crate::{ApiError, Endpoint, Node, Result};
-use orchestrator_node::guest::{Link, Session, as_root};
+use orchestrator_node::guest::{Link, as_root};
 use orchestrator_node::storage::Storage;
-use orchestrator_state::{Command, Phase, Vm, Wanted};
+use orchestrator_state::{Phase, Vm, VmChange, Wanted};
 use orchestrator_vmm::Hypervisor;
 
 /// After this, the client gets 425 Too Early and may try again.
 const AGENT_WAIT_MAX: Duration = Duration::from_secs(2);
-/// For an agent that is reconnecting, just after a resume or migration.
-const RECONNECT_WAIT_MAX: Duration = Duration::from_millis(200);
+
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
 const CONSOLE_BYTES_MAX: u64 = 1024;
 const SSH_PORT: u16 = 22;
@@ -34,11 +33,7 @@ impl<H: Hypervisor, S> Node<H, S> {
     pub async fn open_agent(&self, name: &Name, options: &Options) -> Result<Stream> {
         let (vm, (node, generation)) = self.wake_for_client(name).await?;
         if let Some(other) = self.forward_to(Some(node), options)? {
-            return Ok(Box::new(
-                other
-                    .open(&format!("/v1/vms/{name}/agent?passed_on=true"))
-                    .await?,
-            ));
+            return other.open(&format!("/v1/vms/{name}/agent")).await;
         }
         if vm.guest.hardware.is_none() {
             return Err(ApiError::conflict(format!(
@@ -158,7 +153,7 @@ impl<H: Hypervisor, S> Node<H, S> {
         }
         if vm.wakes_on_traffic() {
             self.cluster
-                .ask(None, Command::Wake { vm: name.clone() })
+                .commit(None, VmChange::Wake { vm: name.clone() })
                 .await?;
         } else if vm.phase == Phase::Failed {
             return Err(ApiError::conflict(format!(
@@ -170,58 +165,6 @@ impl<H: Hypervisor, S> Node<H, S> {
             )));
         }
         Err(too_early("the VM is starting"))
-    }
-}
-
-impl<H, S: Storage> Node<H, S> {
-    /// Freezes the filesystems of a local VM that has an agent. Without a freeze, a snapshot is crash-consistent.
-    pub(crate) async fn freeze(&self, vm: &Vm) -> Option<Session> {
-        let link = self
-            .guests
-            .link(&vm.spec.name, vm.runs_at()?.1, RECONNECT_WAIT_MAX)
-            .await;
-        let Some(link) = link else {
-            if self.guests.report_missing(&vm.spec.name, vm.runs_at()?.1) {
-                self.warn_unfrozen(
-                    vm,
-                    std::io::Error::other(orchestrator_node::guest::NO_AGENT),
-                )
-                .await;
-            }
-            return None;
-        };
-        // This shortens the freeze. Without the store, a freeze would block the guest until it times out.
-        for disk in &vm.spec.disks {
-            if let Err(error) = self.disks.drain(&disk.name).await {
-                self.warn_unfrozen(vm, std::io::Error::other(error.to_string()))
-                    .await;
-                return None;
-            }
-        }
-        match link.open(Request::Freeze).await {
-            Ok(session) => Some(session),
-            Err(error) => {
-                self.warn_unfrozen(vm, error).await;
-                None
-            }
-        }
-    }
-
-    pub(crate) async fn thaw(&self, vm: &Vm, frozen: Option<Session>) {
-        if let Some(mut session) = frozen
-            && let Ok(Err(error)) = timeout(RESPONSE_WAIT_MAX, session.exit_code()).await
-        {
-            self.warn_unfrozen(vm, error).await;
-        }
-    }
-
-    async fn warn_unfrozen(&self, vm: &Vm, error: std::io::Error) {
-        self.cluster
-            .warn(
-                &vm.spec.name,
-                format!("a snapshot or fork may be only crash-consistent: {error}"),
-            )
-            .await;
     }
 }
 

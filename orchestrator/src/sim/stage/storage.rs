@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::MutexGuard;
+use std::time::Duration;
 
 use blixard_api::client::ClientError;
 use blixard_api::model::{DiskSpec, Generation, Name, NodeId};
@@ -10,10 +11,12 @@ use blixard_api::resources::Snapshot;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::memory::Pages;
-use super::{Here, Planted, Things};
+use super::{Here, Planted, Stage, Things};
 use orchestrator_node::storage::{DiskError, ExistingDisk, Storage};
 use orchestrator_vmm::memory::Writes;
 
+/// Before and after the effect of a snapshot, fork or rollback, so that a crash can fall on either side.
+const TRANSIT: Duration = Duration::from_millis(10);
 /// One in this many drains fails, which the caller must retry.
 const DRAIN_FAILS_ONE_IN: u64 = 8;
 
@@ -35,9 +38,46 @@ pub(super) struct Volume {
     group: Vec<Name>,
     /// Oldest first.
     pub(super) snapshots: Vec<(String, Pages)>,
+    /// The counter in each snapshot.
+    counters: BTreeMap<String, u64>,
+    /// The ID of the request that forked it.
+    forked_by: Option<String>,
+}
+
+impl Stage {
+    /// Each volume with the names of its snapshots.
+    pub(in crate::sim) fn inventory(&self) -> BTreeMap<Name, Vec<String>> {
+        let names = |it: &Volume| it.snapshots.iter().map(|it| it.0.clone()).collect();
+        self.lock()
+            .volumes
+            .iter()
+            .map(|(name, it)| (name.clone(), names(it)))
+            .collect()
+    }
+
+    /// The counter on a disk, or in one of its snapshots.
+    pub(in crate::sim) fn counter(&self, disk: &Name, snapshot: Option<&str>) -> Option<u64> {
+        Some(self.lock().volumes.get(disk)?.content(snapshot)?.0)
+    }
 }
 
 impl Volume {
+    fn take_snapshot(&mut self, name: &str) {
+        self.snapshots.push((name.to_owned(), self.memory.clone()));
+        self.counters.insert(name.to_owned(), self.newest);
+    }
+
+    fn content(&self, snapshot: Option<&str>) -> Option<(u64, Pages)> {
+        match snapshot {
+            Some(name) => self
+                .snapshots
+                .iter()
+                .find(|it| it.0 == name)
+                .map(|it| (self.counters[name], it.1.clone())),
+            None => Some((self.newest, self.memory.clone())),
+        }
+    }
+
     fn cut(&self) -> Option<u64> {
         (self.published == self.newest).then_some(self.published)
     }
@@ -65,6 +105,20 @@ impl Things {
     }
 }
 
+async fn in_transit<T>(effect: impl FnOnce() -> T) -> T {
+    tokio::time::sleep(TRANSIT).await;
+    let outcome = effect();
+    tokio::time::sleep(TRANSIT).await;
+    outcome
+}
+
+fn absent() -> ClientError {
+    ClientError::Refused {
+        status: hyper::StatusCode::NOT_FOUND,
+        message: "there is no such volume or snapshot".to_owned(),
+    }
+}
+
 fn refused(error: DiskError) -> ClientError {
     ClientError::Refused {
         status: hyper::StatusCode::CONFLICT,
@@ -73,7 +127,11 @@ fn refused(error: DiskError) -> ClientError {
 }
 
 impl Here {
-    fn change_own(&self, disk: &Name, change: impl FnOnce(&mut Volume)) -> Result<(), DiskError> {
+    fn change_own<T>(
+        &self,
+        disk: &Name,
+        change: impl FnOnce(&mut Volume) -> T,
+    ) -> Result<T, DiskError> {
         let mut things = self.store(disk)?;
         let volume = things
             .volumes
@@ -276,7 +334,7 @@ impl Storage for Here {
     async fn patch(&self, disk: &Name, writes: Writes) -> Result<(), DiskError> {
         for (at, len, data) in writes.flatten() {
             // A cancelled save stops between any two writes.
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
             self.change_own(disk, |it| {
                 it.memory
                     .retain(|page, _| !(at..at + u64::from(len)).contains(page));
@@ -291,10 +349,58 @@ impl Storage for Here {
     }
 
     async fn take_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
-        self.change_own(disk, |it| {
-            it.snapshots.push((name.to_owned(), it.memory.clone()));
+        in_transit(|| {
+            self.change_own(disk, |it| it.take_snapshot(name))
+                .map_err(refused)
         })
-        .map_err(refused)
+        .await
+    }
+
+    async fn roll_back_as(&self, disk: &Name, name: &str, before: &str) -> Result<(), ClientError> {
+        let roll_back = |volume: &mut Volume| {
+            let content = volume.content(Some(name)).ok_or_else(absent)?;
+            volume.take_snapshot(before);
+            (volume.newest, volume.memory) = content;
+            volume.published = volume.newest;
+            Ok(())
+        };
+        in_transit(|| self.change_own(disk, roll_back).map_err(refused)?).await
+    }
+
+    async fn fork_disk(&self, disk: &DiskSpec, request_id: &str) -> Result<(), ClientError> {
+        in_transit(|| {
+            let mut things = self.store(&disk.name).map_err(refused)?;
+            if let Some(existing) = things.volumes.get(&disk.name) {
+                let is_repeat = existing.forked_by.as_deref() == Some(request_id);
+                return is_repeat
+                    .then_some(())
+                    .ok_or_else(|| refused(Self::failed(&disk.name, "it exists")));
+            }
+            let (source, snapshot) = disk.parent().expect("a fork has a parent");
+            let source = things.volumes.get(&source.parse::<Name>().expect("a name"));
+            let (newest, memory) = source
+                .and_then(|it| it.content(snapshot))
+                .ok_or_else(absent)?;
+            let fork = Volume {
+                newest,
+                published: newest,
+                memory,
+                forked_by: Some(request_id.to_owned()),
+                ..Volume::default()
+            };
+            things.volumes.insert(disk.name.clone(), fork);
+            Ok(())
+        })
+        .await
+    }
+
+    async fn discard_fork(&self, disk: &Name) -> Result<(), ClientError> {
+        in_transit(|| {
+            self.store(disk)
+                .map(|mut it| _ = it.volumes.remove(disk))
+                .map_err(refused)
+        })
+        .await
     }
 
     async fn list_snapshots(&self, disk: &Name) -> Result<Vec<Snapshot>, ClientError> {
@@ -312,8 +418,16 @@ impl Storage for Here {
     }
 
     async fn remove_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
-        self.change_own(disk, |it| it.snapshots.retain(|it| it.0 != name))
-            .map_err(refused)
+        in_transit(|| {
+            self.store(disk)
+                .map_err(refused)?
+                .volumes
+                .get(disk)
+                .ok_or_else(absent)?;
+            self.change_own(disk, |it| it.snapshots.retain(|it| it.0 != name))
+                .map_err(refused)
+        })
+        .await
     }
 
     fn socket(&self) -> &Path {

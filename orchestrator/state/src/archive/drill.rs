@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use blixard_api::model::Name;
 
-use crate::{Phase, State, Wanted};
+use crate::State;
+use crate::vm::VmEvent;
 
 impl State {
     pub fn is_drill(&self) -> bool {
@@ -37,7 +38,7 @@ impl State {
         let versions = self.functions.all.values().flat_map(|it| &it.versions);
         let shared = self.images.keys().chain(versions.map(|it| &it.id));
         let shared = shared.cloned().collect();
-        (*self.archive, *self.operations, *self.owners) = Default::default();
+        (*self.archive, *self.automation, *self.owners) = Default::default();
         self.archive.exports.begin_drill(number, shared);
         self.health.settings.trash_s = 0;
         self.deployments.clear();
@@ -57,7 +58,7 @@ impl State {
             }
         }
         for vm in self.vms.values_mut() {
-            (vm.wanted, vm.phase) = (Wanted::Stopped, Phase::Stopped);
+            vm.handle(VmEvent::Halted, self.schema);
             (vm.placement, vm.memory, vm.next, vm.lost_ms) = (None, None, None, None);
             (vm.must_fence, vm.restarts) = (false, false);
             (

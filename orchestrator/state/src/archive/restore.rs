@@ -334,6 +334,7 @@ impl State {
             (vm.memory, vm.guest.cpu) = (Some(memory.clone()), saved.cpu);
             (vm.guest.hardware, vm.guest.slots, vm.guest.needs_identity) =
                 (hardware, saved.slots, true);
+            vm.guest.devices = saved.devices;
         }
         self.event(name, at_ms, format!("restored from recovery point {id}"));
         Ok(())

@@ -5,7 +5,7 @@ use blixard_api::model::Name;
 use serde::{Deserialize, Serialize};
 
 use super::SavedVm;
-use crate::{Command, DEFAULT_POOL, DEFAULT_PREFIX, Kind, NetworkChange, Refused, State, Vm};
+use crate::{Change, DEFAULT_POOL, DEFAULT_PREFIX, Kind, NetworkChange, Refused, State, Vm};
 
 /// Attempts to find a free name for a disk.
 const NAMES_MAX: u32 = 1000;
@@ -89,7 +89,7 @@ impl Surroundings {
                 &[(Kind::Network, name.clone())],
                 at_ms,
             )?;
-            state.change(&Command::Network(change.clone()), at_ms)?;
+            state.change(&Change::Network(change.clone()), at_ms)?;
         }
         self.notes
             .iter()

@@ -8,7 +8,8 @@ use blixard_api::operations::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{Command, Kind, Phase, ResourceError, State, Wanted};
+use crate::vm::VmEvent;
+use crate::{Kind, ResourceError, State};
 
 /// The limit on GitOps sources, and separately on backup policies.
 const ENTRIES_MAX: usize = 100;
@@ -17,7 +18,7 @@ const GENERATION_LEAD: u64 = 1 << 27;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum OperationsChange {
+pub enum AutomationChange {
     PutGit(Box<GitSource>),
     GitSynced(Name, Box<GitSync>),
     PutBackup(BackupPolicy),
@@ -28,7 +29,7 @@ pub enum OperationsChange {
     /// Names the cluster's state backup, once.
     Identify(Name),
     Restore(Box<State>),
-    /// [`Command::Place`] with the scheduler's reason.
+    /// [`VmChange::Place`] with the scheduler's reason.
     Place {
         vm: Name,
         node: blixard_api::model::NodeId,
@@ -39,7 +40,7 @@ pub enum OperationsChange {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Operations {
+pub struct Automation {
     pub cluster_id: Option<Name>,
     pub is_fenced: bool,
     pub git: BTreeMap<Name, GitStatus>,
@@ -59,8 +60,8 @@ impl State {
             self.deployments.len(),
             self.ceph.pools.len(),
             self.tenancy.namespaces.len(),
-            self.operations.git.len(),
-            self.operations.backups.len(),
+            self.automation.git.len(),
+            self.automation.backups.len(),
             self.archive.held.len(),
         ];
         counts.iter().any(|it| *it > 0)
@@ -70,23 +71,6 @@ impl State {
         (self.nodes.len() == 1 && !self.has_resources())
             .then_some(())
             .ok_or(ResourceError::NotEmpty)
-    }
-
-    /// A fenced cluster only keeps its nodes running.
-    pub(crate) fn check_fence(&self, command: &Command) -> Result<(), ResourceError> {
-        let is_harmless = matches!(
-            command,
-            Command::Join { .. }
-                | Command::Hear { .. }
-                | Command::Maintain { .. }
-                | Command::Keys(_)
-                | Command::Advertise { .. }
-                | Command::Grant(_)
-                | Command::Tenancy(_)
-        );
-        (is_harmless || !self.operations.is_fenced)
-            .then_some(())
-            .ok_or(ResourceError::Fenced)
     }
 
     fn record_backup_run(
@@ -99,7 +83,7 @@ impl State {
             // The clock may have been corrected during the run.
             run.started_ms = run.started_ms.min(now_ms);
         }
-        let policy = self.operations.backups.get_mut(&name);
+        let policy = self.automation.backups.get_mut(&name);
         let policy = policy.ok_or(ResourceError::NotFound(Kind::Backup, name))?;
         if run.error.is_none() {
             policy.last_success_ms = Some(run.started_ms);
@@ -108,22 +92,22 @@ impl State {
         Ok(())
     }
 
-    pub fn change_operations(
+    pub fn change_automation(
         &mut self,
-        change: &OperationsChange,
+        change: &AutomationChange,
         now_ms: u64,
     ) -> Result<(), ResourceError> {
-        let (operations, requested) = (&mut *self.operations, self.revision);
-        let (git, backups) = (&mut operations.git, &mut operations.backups);
+        let (automation, requested) = (&mut *self.automation, self.revision);
+        let (git, backups) = (&mut automation.git, &mut automation.backups);
         let missing = ResourceError::NotFound;
         match change.clone() {
-            OperationsChange::Place { .. } => unreachable!("applied as a placement"),
-            OperationsChange::PutGit(it)
+            AutomationChange::Place { .. } => unreachable!("applied as a placement"),
+            AutomationChange::PutGit(it)
                 if git.len() >= ENTRIES_MAX && !git.contains_key(&it.name) =>
             {
                 return Err(ResourceError::TooMany(Kind::Gitops, ENTRIES_MAX));
             }
-            OperationsChange::PutGit(source) => {
+            AutomationChange::PutGit(source) => {
                 let sync = git
                     .remove(&source.name)
                     .map(|it| it.sync)
@@ -138,15 +122,15 @@ impl State {
                     },
                 );
             }
-            OperationsChange::GitSynced(name, sync) => {
+            AutomationChange::GitSynced(name, sync) => {
                 git.get_mut(&name).ok_or(missing(Kind::Gitops, name))?.sync = *sync;
             }
-            OperationsChange::PutBackup(it)
+            AutomationChange::PutBackup(it)
                 if backups.len() >= ENTRIES_MAX && !backups.contains_key(&it.name) =>
             {
                 return Err(ResourceError::TooMany(Kind::Backup, ENTRIES_MAX));
             }
-            OperationsChange::PutBackup(policy) => drop(backups.insert(
+            AutomationChange::PutBackup(policy) => drop(backups.insert(
                 policy.name.clone(),
                 BackupStatus {
                     name: policy.name.clone(),
@@ -157,24 +141,24 @@ impl State {
                     last_success_ms: None,
                 },
             )),
-            OperationsChange::BackupRan(name, run) => self.record_backup_run(name, run, now_ms)?,
-            OperationsChange::Trigger(kind @ Kind::Gitops, name) => {
+            AutomationChange::BackupRan(name, run) => self.record_backup_run(name, run, now_ms)?,
+            AutomationChange::Trigger(kind @ Kind::Gitops, name) => {
                 git.get_mut(&name).ok_or(missing(kind, name))?.requested = requested;
             }
-            OperationsChange::Trigger(kind, name) => {
+            AutomationChange::Trigger(kind, name) => {
                 backups.get_mut(&name).ok_or(missing(kind, name))?.requested = requested;
             }
-            OperationsChange::Delete(kind @ Kind::Gitops, name) => {
+            AutomationChange::Delete(kind @ Kind::Gitops, name) => {
                 git.remove(&name).ok_or(missing(kind, name.clone()))?;
                 self.owners.forget_source(&name);
             }
-            OperationsChange::Delete(kind, name) => {
+            AutomationChange::Delete(kind, name) => {
                 self.archive.left_out.remove(&name);
                 drop(backups.remove(&name).ok_or(missing(kind, name))?);
             }
-            OperationsChange::Identify(id) => _ = operations.cluster_id.get_or_insert(id),
-            OperationsChange::Restore(backup) => self.restore(*backup, now_ms)?,
-            OperationsChange::Fence => self.fence(),
+            AutomationChange::Identify(id) => _ = automation.cluster_id.get_or_insert(id),
+            AutomationChange::Restore(backup) => self.restore(*backup, now_ms)?,
+            AutomationChange::Fence => self.fence(),
         }
         Ok(())
     }
@@ -194,7 +178,7 @@ impl State {
         (
             self.invitations,
             self.volume_locks,
-            self.operations.cluster_id,
+            self.automation.cluster_id,
         ) = (ours.invitations, ours.volume_locks, None);
         self.tenancy.tokens.extend(ours.tenancy.tokens);
         self.revision = self.revision.max(ours.revision) + 1;
@@ -206,6 +190,8 @@ impl State {
             self.describe_node(*node, abilities);
         }
         self.archive.abandon_salvage(|_| true);
+        // The old cluster may have finished them after its backup, so they must not be undone.
+        self.operations.clear();
         let keeps_memory = self.schema >= 10;
         for vm in self.vms.values_mut() {
             vm.must_fence |= vm.placement.take().is_some() && !vm.made.is_empty();
@@ -216,17 +202,10 @@ impl State {
             vm.guest.earlier_nodes.clear();
             vm.spare_after_restore(now_ms);
             vm.guest.takeover = None;
-            (vm.wanted, vm.phase) = match vm.wanted {
-                Wanted::Suspended if vm.memory.is_some() => (Wanted::Suspended, Phase::Suspended),
-                Wanted::Asleep | Wanted::Suspended if !vm.must_fence => {
-                    (Wanted::Asleep, Phase::Asleep)
-                }
-                Wanted::Stopped if !vm.must_fence => (Wanted::Stopped, Phase::Stopped),
-                wanted => (wanted, Phase::Waiting),
-            };
+            vm.handle(VmEvent::Restored, self.schema);
         }
         // The state was copied during a backup. Repeating that run now would prune a snapshot from before the disaster.
-        for it in self.operations.backups.values_mut() {
+        for it in self.automation.backups.values_mut() {
             (it.created_ms, it.requested, it.last) = (now_ms, 0, None);
         }
         self.assign_node_addresses();
@@ -238,7 +217,7 @@ impl State {
 
     /// Nodes kill the VMs that are no longer placed on them, without touching their disks.
     fn fence(&mut self) {
-        self.operations.is_fenced = true;
+        self.automation.is_fenced = true;
         for vm in self.vms.values_mut() {
             (
                 vm.placement,
@@ -248,12 +227,10 @@ impl State {
                 vm.must_fence,
             ) = (None, None, None, None, false);
             vm.guest.takeover = None;
-            (vm.wanted, vm.phase, vm.why) = (
-                Wanted::Stopped,
-                Phase::Stopped,
-                Some(ResourceError::Fenced.to_string()),
-            );
+            vm.why = Some(ResourceError::Fenced.to_string());
+            vm.handle(VmEvent::Halted, self.schema);
         }
+        self.operations.clear();
         self.functions.all.clear();
         self.functions.garbage.clear();
         self.rebuild_indexes();

@@ -11,7 +11,7 @@ use blixard_api::image::FROM_PREFIX;
 use blixard_api::model::Name;
 use serde::{Deserialize, Serialize};
 
-use crate::{Command, Footprint, Kind, Phase, Refused, ResourceError, State, Vm, Wanted};
+use crate::{Change, Footprint, Kind, Phase, Refused, ResourceError, State, Vm, Wanted};
 
 pub(crate) const DEPLOYMENTS_MAX: usize = 1000;
 
@@ -149,7 +149,7 @@ fn is_broken(vm: &Vm) -> bool {
 }
 
 impl State {
-    pub fn rollout_commands(&self, now_ms: u64) -> Vec<Command> {
+    pub fn rollout_commands(&self, now_ms: u64) -> Vec<Change> {
         let steps = self.deployments.iter().filter_map(|(name, it)| {
             Some(DeploymentChange::Step(
                 name.clone(),
@@ -157,8 +157,8 @@ impl State {
             ))
         });
         steps
-            .filter(|_| !self.operations.is_fenced)
-            .map(Command::Deployment)
+            .filter(|_| !self.automation.is_fenced)
+            .map(Change::Deployment)
             .collect()
     }
 

@@ -455,7 +455,7 @@ impl State {
     /// The versions that no node can run, for which `node` is the first one that could after a rebuild. Live ones come first.
     pub fn to_rebuild(&self, node: NodeId) -> Vec<(&Function, &Version)> {
         let is_waiting = self.schema < 10
-            || self.operations.is_fenced
+            || self.automation.is_fenced
             || self.nodes.values().any(|it| it.maintenance_s.is_some());
         let functions = self.functions.all.values().filter(|_| !is_waiting);
         let versions =

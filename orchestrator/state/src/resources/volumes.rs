@@ -174,6 +174,7 @@ impl State {
     }
 
     pub(crate) fn may_lock(&self, name: &Name, access: Access) -> Result<(), Refused> {
+        self.check_volume_unreserved(name)?;
         match self.owner(name) {
             _ if self.volume_locks.contains_key(name) => {
                 Err(ResourceError::Locked(name.clone()).into())

@@ -7,7 +7,9 @@ use blixard_api::model::{Name, NodeId};
 
 use crate::scheduler;
 use crate::scheduler::warmth::Warmth;
-use crate::{Command, FailoverChange, Moving, Phase, State, Wanted, downtime_max_ms};
+use crate::{
+    Change, Command, FailoverChange, Moving, Phase, State, VmChange, Wanted, downtime_max_ms,
+};
 
 /// Commands per pass. Limited because each is computed without the effects of the others.
 const COMMANDS_MAX: usize = 64;
@@ -25,11 +27,15 @@ pub fn missing(state: &State) -> Vec<Command> {
 
 /// Like [`missing`], but continues after `last`, so that unschedulable VMs do not starve others.
 pub fn missing_behind(state: &State, last: &mut Option<Name>) -> Vec<Command> {
-    next_commands(state, &Warmth::default(), last)
+    let changes = next_commands(state, &Warmth::default(), last);
+    changes
+        .into_iter()
+        .filter_map(Change::into_command)
+        .collect()
 }
 
 /// Like [`missing_behind`], using the nodes' cache reports for placement.
-pub fn next_commands(state: &State, warmth: &Warmth, last: &mut Option<Name>) -> Vec<Command> {
+pub fn next_commands(state: &State, warmth: &Warmth, last: &mut Option<Name>) -> Vec<Change> {
     let lost = state.left().filter(|(_, it)| it.is_lost);
     let evicted = lost.flat_map(|(node, _)| evicted(state, node));
     let broken = state.health.conditions.keys().copied();
@@ -39,7 +45,7 @@ pub fn next_commands(state: &State, warmth: &Warmth, last: &mut Option<Name>) ->
         .filter(|it| state.is_vacating(*it) && state.nodes[it].maintenance_s.is_none())
         .flat_map(|node| leaving(state, warmth, node));
     let urgent = evicted.chain(stranded(state)).chain(drained);
-    let mut commands: Vec<Command> = urgent.take(COMMANDS_MAX).collect();
+    let mut commands: Vec<Change> = urgent.take(COMMANDS_MAX).map(Change::Vm).collect();
     let behind = last.clone();
     let mut given = BTreeSet::new();
     for vm in state.waiting(behind.as_ref()).take(LOOKS_MAX) {
@@ -51,33 +57,33 @@ pub fn next_commands(state: &State, warmth: &Warmth, last: &mut Option<Name>) ->
         if let Some(node) = scheduler::choose_with(state, warmth, vm, &given) {
             given.insert(node);
             let vm = vm_name.clone();
-            commands.push(Command::Place { vm, node });
+            commands.push(VmChange::Place { vm, node }.into());
         }
     }
     commands
 }
 
 /// Adds the scheduler's reason to a placement, once all nodes can store it.
-pub fn with_reason(state: &State, warmth: &Warmth, command: Command) -> Command {
+pub fn with_reason(state: &State, warmth: &Warmth, command: Change) -> Change {
     match command {
-        Command::Place { vm, node }
+        Change::Vm(VmChange::Place { vm, node })
             if state.schema >= 9 && state.vms[&vm].wanted == Wanted::Running =>
         {
             let reason = scheduler::explain::reason(state, warmth, &state.vms[&vm], node);
-            Command::Operations(crate::OperationsChange::Place { vm, node, reason })
+            Change::Automation(crate::AutomationChange::Place { vm, node, reason })
         }
         other => other,
     }
 }
 
 /// Evicts the VMs of a lost node.
-fn evicted(state: &State, node: NodeId) -> impl Iterator<Item = Command> {
+fn evicted(state: &State, node: NodeId) -> impl Iterator<Item = VmChange> {
     let there = state
         .on(node)
         .filter(move |vm| vm.placement.is_some_and(|it| it.node == node));
     there.map(move |vm| {
         let vm = vm.spec.name.clone();
-        Command::Evict { vm, node }
+        VmChange::Evict { vm, node }
     })
 }
 
@@ -98,7 +104,7 @@ pub fn evacuations(state: &State) -> impl Iterator<Item = FailoverChange> {
 }
 
 /// Fails migrations whose target is lost or in maintenance.
-fn stranded(state: &State) -> impl Iterator<Item = Command> {
+fn stranded(state: &State) -> impl Iterator<Item = VmChange> {
     let moving = state.moving_ones();
     let moving = moving.filter_map(|vm| Some((vm, vm.moving?.to)));
     let is_lost = |node| {
@@ -108,7 +114,7 @@ fn stranded(state: &State) -> impl Iterator<Item = Command> {
             .is_none_or(|it| it.is_lost || it.maintenance_s.is_some())
     };
     let stranded = moving.filter(move |(_, to)| is_lost(to.node));
-    stranded.map(|(vm, to)| Command::Moving {
+    stranded.map(|(vm, to)| VmChange::Moving {
         vm: vm.spec.name.clone(),
         generation: to.generation,
         step: Moving::Failed {
@@ -118,7 +124,7 @@ fn stranded(state: &State) -> impl Iterator<Item = Command> {
 }
 
 /// Migrates VMs off a draining node. A failed migration is retried only on request.
-fn leaving(state: &State, warmth: &Warmth, node: NodeId) -> Vec<Command> {
+fn leaving(state: &State, warmth: &Warmth, node: NodeId) -> Vec<VmChange> {
     let there = || {
         let on = state.on(node);
         on.filter(|vm| vm.placement.is_some_and(|it| it.node == node))
@@ -143,7 +149,7 @@ fn leaving(state: &State, warmth: &Warmth, node: NodeId) -> Vec<Command> {
         let node =
             scheduler::choose_with(state, warmth, &scheduler::leaving(vm), &BTreeSet::new())?;
         let vm = vm.spec.name.clone();
-        Some(Command::Migrate {
+        Some(VmChange::Migrate {
             vm,
             node,
             downtime_max_ms: downtime_max_ms(),

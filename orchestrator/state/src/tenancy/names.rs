@@ -34,7 +34,7 @@ impl State {
             key.qualifier()
         } else if info.may_be_global {
             let status = self
-                .operations
+                .automation
                 .git
                 .get(key)
                 .filter(|_| kind == Kind::Gitops)?;

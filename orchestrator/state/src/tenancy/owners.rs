@@ -88,7 +88,7 @@ impl State {
             }
             OwnerChange::Approve { source, commit } => {
                 let missing = || ResourceError::NotFound(Kind::Gitops, source.clone());
-                self.operations
+                self.automation
                     .git
                     .get_mut(&source)
                     .ok_or_else(missing)?
@@ -109,7 +109,7 @@ impl State {
 
     /// Before schema 11, each GitOps source only listed what it had applied. The first source to list a resource gets it.
     pub(crate) fn migrate_owners(&mut self) {
-        for (source, status) in self.operations.git.clone() {
+        for (source, status) in self.automation.git.clone() {
             let listed = status.sync.managed.iter().filter_map(|it| {
                 let (kind, name) = it.split_once('/')?;
                 Some((Kind::named(kind)?, name.parse::<Name>().ok()?))

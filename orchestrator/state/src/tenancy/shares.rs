@@ -10,7 +10,7 @@ use blixard_api::namespace::DEFAULT;
 
 use crate::resources::{deployments, functions, images, networks, services};
 use crate::{
-    CephChange, Command, DeploymentChange, FunctionChange, ImageChange, Kind, NetworkChange,
+    CephChange, Change, DeploymentChange, FunctionChange, ImageChange, Kind, NetworkChange,
     ResourceError, RouteChange, State,
 };
 
@@ -18,30 +18,30 @@ use crate::{
 const PORTS_MAX: usize = 32_768 - 1024;
 
 impl State {
-    pub(crate) fn check_shares(&self, command: &Command) -> Result<(), ResourceError> {
+    pub(crate) fn check_shares(&self, command: &Change) -> Result<(), ResourceError> {
         let (kind, key, limit) = match command {
-            Command::Network(NetworkChange::Put { name, .. }) => {
+            Change::Network(NetworkChange::Put { name, .. }) => {
                 (Kind::Network, name, networks::NETWORKS_MAX)
             }
-            Command::Route(RouteChange::PutService(it)) => {
+            Change::Route(RouteChange::PutService(it)) => {
                 (Kind::Service, &it.name, services::ROUTES_MAX)
             }
-            Command::Function(FunctionChange::Begin { name, .. }) => {
+            Change::Function(FunctionChange::Begin { name, .. }) => {
                 (Kind::Function, name, functions::FUNCTIONS_MAX)
             }
-            Command::Function(FunctionChange::Secret {
+            Change::Function(FunctionChange::Secret {
                 name,
                 value: Some(_),
             }) => (Kind::Secret, name, functions::SECRETS_MAX),
-            Command::Deployment(DeploymentChange::Put(it)) => {
+            Change::Deployment(DeploymentChange::Put(it)) => {
                 (Kind::Deployment, &it.name, deployments::DEPLOYMENTS_MAX)
             }
-            Command::Ceph(CephChange::PutBucket { spec, .. }) => {
+            Change::Ceph(CephChange::PutBucket { spec, .. }) => {
                 let mut secrets = spec.secrets().into_iter().flatten();
                 return secrets
                     .try_for_each(|it| self.check_new(Kind::Secret, &it, functions::SECRETS_MAX));
             }
-            Command::Image(ImageChange::Add(image)) => {
+            Change::Image(ImageChange::Add(image)) => {
                 let versions = self.images().map(|it| &it.name);
                 return self.check_share(
                     (Kind::Image, &image.name),

@@ -280,7 +280,7 @@ fn a_clock_that_was_ahead_leaves_no_time_in_the_future() {
     log.apply(json!("rewind"));
     assert!(!log.state.is_ahead_of(2000));
     assert!(
-        !json!(log.state.operations)
+        !json!(log.state.automation)
             .to_string()
             .contains(&future_ms.to_string())
     );

@@ -43,6 +43,8 @@ pub struct Checkpoint {
     cpu: Option<usize>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     slots: Option<Vec<u8>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    devices: Option<crate::DeviceSet>,
     /// The guest still had the host name and address of the VM that it was forked from.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     needs_identity: bool,
@@ -57,6 +59,7 @@ impl Checkpoint {
             hardware: vm.guest.hardware.clone(),
             cpu: vm.guest.cpu,
             slots: vm.guest.slots.clone(),
+            devices: vm.guest.devices,
             needs_identity: vm.guest.needs_identity,
         }
     }
@@ -69,6 +72,7 @@ impl Checkpoint {
         (vm.memory, vm.guest.cpu) = (Some(memory.clone()), self.cpu);
         (vm.guest.hardware, vm.guest.needs_identity) = (self.hardware.clone(), self.needs_identity);
         vm.guest.slots.clone_from(&self.slots);
+        vm.guest.devices = self.devices;
     }
 }
 

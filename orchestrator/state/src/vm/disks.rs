@@ -98,6 +98,7 @@ impl State {
             .ok_or_else(|| Refused::Stale(source.clone()))?
             .guest;
         let (hardware, cpu, slots) = (guest.hardware.clone(), guest.cpu, guest.slots.clone());
+        let devices = guest.devices;
         if self.schema >= 11 {
             let saved = Demand::SavedMemory(&fork.spec.name, memory.bytes.div_ceil(1 << 20));
             self.check_quota(
@@ -109,6 +110,7 @@ impl State {
         let vm = self.vm(&fork.spec.name)?;
         (vm.memory, vm.guest.cpu) = (Some(memory.clone()), cpu);
         (vm.guest.hardware, vm.guest.slots, vm.guest.needs_identity) = (hardware, slots, true);
+        vm.guest.devices = devices;
         Ok(())
     }
 
@@ -156,7 +158,7 @@ impl Vm {
     pub fn unfinished_rollback(&self) -> Option<String> {
         let (name, snapshot) = (&self.spec.name, &self.guest.rollback.as_ref()?.0);
         Some(format!(
-            "its rollback is unfinished; run `blixard vm snapshot restore {name} {snapshot}` again, or restore another snapshot"
+            "its rollback is unfinished; wait while Blixard retries it, or run `blixard vm snapshot restore {name} {snapshot}` again"
         ))
     }
 

@@ -14,6 +14,7 @@ use blixard_api::model::{Generation, Name, NodeId};
 use blixard_api::storage::Class;
 use serde::{Deserialize, Serialize};
 
+use crate::vm::VmEvent;
 use crate::{Phase, Placement, Refused, ResourceError, State, Vm, Wanted};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -153,6 +154,7 @@ impl State {
         cause: Cause,
         at_ms: u64,
     ) -> Result<(), Refused> {
+        let schema = self.schema;
         let vm = self.vm(name)?;
         let placement = vm
             .placement
@@ -171,10 +173,7 @@ impl State {
             });
         }
         (vm.moving, vm.why) = (None, None);
-        vm.phase = match vm.wanted {
-            Wanted::Stopped if !vm.must_fence => Phase::Stopped,
-            _ => Phase::Waiting,
-        };
+        vm.handle(VmEvent::Evicted, schema);
         let what = match cause {
             Cause::NodeLost => "evicted from its lost node",
             Cause::CacheFailed => "evicted from its node, whose cache disk has failed",
@@ -257,6 +256,7 @@ impl State {
 
     /// Once the takeover has begun, the VM needs a newer generation, which outranks a fence that is still in flight.
     fn return_vm(&mut self, name: &Name, node: NodeId, at_ms: u64) -> Result<bool, Refused> {
+        let schema = self.schema;
         let vm = self.vm(name)?;
         let evicted = vm.evicted.take();
         (vm.guest.takeover, vm.lost_ms, vm.placement) = (None, None, None);
@@ -271,10 +271,7 @@ impl State {
             to_let_go: false,
         });
         (vm.why, vm.guest.started, vm.guest.health) = (None, Some(generation), Health::Starting);
-        vm.phase = match vm.wanted {
-            Wanted::Running => Phase::Starting,
-            _ => Phase::Stopping,
-        };
+        vm.handle(VmEvent::Placed, schema);
         Ok(true)
     }
 

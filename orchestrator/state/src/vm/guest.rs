@@ -12,6 +12,7 @@ use crate::{Phase, Refused, State, Vm, Wanted};
 
 /// An outbound connection breaks once the VM has left this many further nodes.
 const EARLIER_NODES_MAX: usize = 4;
+const NETWORK_QUEUES_MAX: u32 = 8;
 /// After this, a woken VM gets connections although its health check has not passed.
 const WAKE_HOLD_MS_MAX: u64 = 100_000;
 
@@ -80,6 +81,16 @@ pub struct Guest {
     pub(crate) woken_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<crate::Role>,
+    /// `None` if it booted before schema 12, and so keeps the devices of that time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub devices: Option<DeviceSet>,
+}
+
+/// The guest has a VM generation ID device, an I/O thread, and a network queue for each vCPU.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceSet {
+    /// The VM generation ID derives from this. It changes at a resume, fork or rollback, and not in a live migration.
+    pub placed: Generation,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,6 +167,24 @@ impl Vm {
         let slots = self.spec.disks.iter().skip(1).zip(1..).map(|it| it.1);
         let slots = slots.chain((self.spec.disks.len() > 1).then_some(super::live::SEED_SLOT));
         (schema >= 11 && !self.guest.settings.uses_runner_driver()).then(|| slots.collect())
+    }
+
+    /// Call this before the VM gets a placement. Saved memory, and an instance on a lost node, keep their devices.
+    pub(crate) fn choose_devices(&mut self, placed: Generation, schema: u32) {
+        let may_still_run = self.evicted.is_some() || self.must_fence;
+        let boots = self.memory.is_none() && self.wanted == Wanted::Running;
+        if schema >= 12 && !may_still_run && (boots || self.guest.devices.is_some()) {
+            self.guest.devices =
+                (!self.guest.settings.uses_runner_driver()).then_some(DeviceSet { placed });
+        }
+    }
+
+    /// The number of queue pairs of its tap device.
+    pub fn network_queues(&self) -> u32 {
+        match self.guest.devices.is_some() && !self.guest.settings.uses_runner_driver() {
+            true => self.spec.cpus.min(NETWORK_QUEUES_MAX),
+            false => 1,
+        }
     }
 
     pub fn wakes_on_traffic(&self) -> bool {

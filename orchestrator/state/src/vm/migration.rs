@@ -11,6 +11,7 @@ use blixard_api::model::{Generation, Name, NodeId};
 
 use crate::events::wording;
 use crate::scheduler;
+use crate::vm::VmEvent;
 use crate::{Move, Moving, Phase, Placement, Refused, State, Vm, Wanted};
 
 impl State {
@@ -81,7 +82,7 @@ impl State {
                 vm.last_node = vm.placement.map(|it| it.node);
                 vm.placement = Some(moves.to);
                 vm.guest.record_migration(vm.last_node);
-                vm.phase = Phase::Starting;
+                vm.handle(VmEvent::HandedOver, schema);
                 "handed over to the target node".to_owned()
             }
             Moving::Arrived { .. } => unreachable!("returned above"),

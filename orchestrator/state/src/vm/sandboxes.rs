@@ -9,8 +9,9 @@ use blixard_api::definition::VmDefinition;
 use blixard_api::model::Name;
 use serde::{Deserialize, Serialize};
 
+use crate::vm::VmEvent;
 use crate::{
-    Checkpoint, CheckpointChange, Kind, Memory, Phase, Refused, ResourceError, State, Vm, Wanted,
+    Checkpoint, CheckpointChange, Kind, Memory, Refused, ResourceError, State, Vm, Wanted,
     is_default,
 };
 
@@ -256,7 +257,7 @@ impl State {
             .index
             .expiries
             .iter()
-            .take_while(move |it| it.0 <= now_ms && !self.operations.is_fenced);
+            .take_while(move |it| it.0 <= now_ms && !self.automation.is_fenced);
         due.take(EXPIRIES_MAX)
             .map(|it| SandboxChange::Expire { vm: it.1.clone() })
     }
@@ -319,7 +320,7 @@ impl State {
         role: &Role,
         at_ms: u64,
     ) -> Result<(), Refused> {
-        let key = &definition.spec.name;
+        let (key, schema) = (&definition.spec.name, self.schema);
         match memory.clone() {
             Some((checkpoint, memory)) => self.change_checkpoints(
                 &CheckpointChange::Fork {
@@ -343,8 +344,8 @@ impl State {
                 Ok(())
             }
             Role::Template(template) => {
-                (vm.wanted, vm.phase, vm.memory, vm.made) =
-                    (Wanted::Asleep, Phase::Asleep, None, vm.created.clone());
+                (vm.memory, vm.made) = (None, vm.created.clone());
+                vm.handle(VmEvent::Sealed, schema);
                 self.checkpoints.extend(
                     memory.map(|it| (key.clone(), [(TEMPLATE_SNAPSHOT.to_owned(), *it.0)].into())),
                 );

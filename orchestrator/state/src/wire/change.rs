@@ -1,19 +1,22 @@
-//! Everything that the Raft log can hold. Pure.
-//!
-//! [`Command`] is released and cannot gain variants, so later commands are in [`Added`]. Both have the same stored form.
+//! Every change that the Raft log can hold, grouped by topic. Its JSON form is a stored format. Pure.
 
-use blixard_api::model::Name;
+use std::collections::BTreeSet;
+
+use blixard_api::definition::VmDefinition;
+use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use blixard_api::namespace::SEPARATOR;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    ArchiveChange, Command, FailoverChange, HealthChange, OwnerChange, Rebuilt, Refused,
-    ResourceError, State, UsageChange,
+    ArchiveChange, AutomationChange, CephChange, CheckpointChange, Define, DeploymentChange,
+    FailoverChange, Found, FunctionChange, GrantChange, HealthChange, ImageChange, KeyChange, Kind,
+    LiveChange, Memory, Moving, NetworkChange, OperationChange, OwnerChange, Rebuilt, RouteChange,
+    SandboxChange, SnapshotChange, SnapshotTaken, TenancyChange, UsageChange, VolumeChange, Wanted,
+    downtime_max_ms, first_schema, is_first_schema,
 };
-use crate::{CheckpointChange, LiveChange, SandboxChange, SnapshotTaken};
-use crate::{Kind, SnapshotChange};
 
-/// Like [`crate::Request`], for any change.
+/// A change with its request ID and timestamp.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -22,120 +25,254 @@ pub struct Entry {
     pub command: Change,
 }
 
+/// The variants of `Node` and `Vm` are stored without their topic, as in `{"wake": {"vm": "web"}}`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(untagged, try_from = "serde_json::Value")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 pub enum Change {
-    Command(Command),
-    Added(Added),
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Added {
+    #[serde(skip)]
+    Node(NodeChange),
     Health(HealthChange),
-    Failover(FailoverChange),
-    Archive(ArchiveChange),
-    Rebuilt(Rebuilt),
-    /// A node is about to copy this closure to the binary cache.
-    NixPublished(String),
+    Keys(KeyChange),
     /// The leader's clock is behind timestamps in the state, so one of them was wrong.
     Rewind,
+
+    #[serde(skip)]
+    Vm(VmChange),
+    Live(LiveChange),
+    Failover(FailoverChange),
+    Sandbox(SandboxChange),
+    Operation(OperationChange),
+
+    Snapshot(SnapshotChange),
+    Checkpoint(CheckpointChange),
+    Archive(ArchiveChange),
+
+    Image(ImageChange),
+    Volume(VolumeChange),
+    Ceph(CephChange),
+    Network(NetworkChange),
+    Route(RouteChange),
+    Deployment(DeploymentChange),
+    #[serde(rename = "operations")]
+    Automation(AutomationChange),
+    TrustNixKey(String),
+    /// A node is about to copy this closure to the binary cache.
+    NixPublished(String),
+
+    Function(FunctionChange),
+    Grant(GrantChange),
+    Rebuilt(Rebuilt),
+    SnapshotTaken(SnapshotTaken),
+
+    Tenancy(TenancyChange),
     Owner(OwnerChange),
     Usage(UsageChange),
-    Checkpoint(CheckpointChange),
-    Live(LiveChange),
-    SnapshotTaken(SnapshotTaken),
-    Sandbox(SandboxChange),
-    Snapshot(SnapshotChange),
     /// A client is about to delete the resource with this key.
     Deleting(Kind, Name),
 }
 
-/// A derived implementation could not read maps with numbers as keys.
-impl TryFrom<serde_json::Value> for Change {
-    type Error = serde_json::Error;
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeChange {
+    /// Registers a node or updates its registration.
+    Join {
+        node: NodeId,
+        name: Name,
+        resources: Resources,
+        #[serde(
+            default,
+            deserialize_with = "blixard_api::model::labels",
+            skip_serializing_if = "Labels::is_empty"
+        )]
+        labels: Labels,
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        taints: BTreeSet<Name>,
+        /// The newest schema that the node supports.
+        #[serde(default = "first_schema", skip_serializing_if = "is_first_schema")]
+        schema: u32,
+    },
+    Invite {
+        hash: String,
+        until_ms: u64,
+    },
+    /// Admits a node that presented an invitation.
+    Admit {
+        hash: String,
+        node: NodeId,
+    },
+    /// Removes a node permanently.
+    Leave {
+        node: NodeId,
+    },
+    /// Starts or stops draining a node.
+    Drain {
+        node: NodeId,
+        is_draining: bool,
+    },
+    /// The leader lost or regained contact with a node.
+    Hear {
+        node: NodeId,
+        is_lost: bool,
+    },
+    /// Starts a node's maintenance window, or ends it with `None`.
+    Maintain {
+        node: NodeId,
+        window_s: Option<u32>,
+    },
+    Advertise {
+        node: NodeId,
+        platform: blixard_api::platform::Platform,
+    },
+}
 
-    fn try_from(json: serde_json::Value) -> Result<Self, Self::Error> {
-        match Command::deserialize(&json) {
-            Ok(command) => Ok(Self::Command(command)),
-            Err(error) => Added::deserialize(&json).map(Self::Added).or(Err(error)),
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VmChange {
+    Create {
+        spec: VmSpec,
+    },
+    /// Replaces a VM's spec for its next start.
+    Change {
+        spec: VmSpec,
+    },
+    Want {
+        vm: Name,
+        wanted: Wanted,
+        /// If the VM has to stop, power it off without a guest shutdown.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        at_once: bool,
+    },
+    /// Stops and starts a VM, with the spec `next` if given.
+    Restart {
+        vm: Name,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        at_once: bool,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        next: Option<Box<VmSpec>>,
+    },
+    /// The VM reached the idle timeout in its spec.
+    Rest {
+        vm: Name,
+        generation: Generation,
+    },
+    Place {
+        vm: Name,
+        node: NodeId,
+    },
+    /// Wakes a VM for an incoming connection. A stopped VM stays stopped.
+    Wake {
+        vm: Name,
+    },
+    /// Records that the VM's memory is saved in the store. The instance on its node must not resume after this.
+    Keep {
+        vm: Name,
+        generation: Generation,
+        memory: Memory,
+    },
+    /// Claims the saved memory for this node, so that it is restored at most once.
+    Recall {
+        vm: Name,
+        generation: Generation,
+    },
+    /// Starts a live migration.
+    Migrate {
+        vm: Name,
+        node: NodeId,
+        #[serde(default = "downtime_max_ms")]
+        downtime_max_ms: u32,
+    },
+    Moving {
+        vm: Name,
+        generation: Generation,
+        step: Moving,
+    },
+    /// Removes a VM from a lost node. Its disks continue from their last published cut.
+    Evict {
+        vm: Name,
+        node: NodeId,
+    },
+    Report {
+        vm: Name,
+        generation: Generation,
+        found: Found,
+    },
+    /// Adds an event about a VM from the VM's own node.
+    Note {
+        vm: Name,
+        generation: Generation,
+        what: String,
+    },
+    /// Records that the VM is about to create this disk, which does not exist yet.
+    ClaimDisk {
+        vm: Name,
+        generation: Generation,
+        disk: Name,
+        /// False withdraws the claim, after the disk could not be created.
+        is_claimed: bool,
+    },
+    /// Creates a VM whose disks were just forked for it.
+    CreateFork {
+        spec: VmSpec,
+    },
+    /// Deletes a VM and leaves all of its disks in the store.
+    DeleteKeepingDisks {
+        vm: Name,
+    },
+    /// Adds an event about a VM from any node.
+    Warn {
+        vm: Name,
+        what: String,
+    },
+    /// Creates or changes a VM that has network or guest settings.
+    Define {
+        vm: Box<VmDefinition>,
+        how: Define,
+    },
+    Guest {
+        vm: Name,
+        generation: Generation,
+        report: crate::GuestReport,
+    },
+    /// Creates a VM whose disks and memory were just forked from a suspended VM at the revision `changed`.
+    ForkMemory {
+        vm: Box<VmDefinition>,
+        source: Name,
+        changed: u64,
+        memory: Memory,
+    },
+}
+
+impl Serialize for Change {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Node(change) => change.serialize(serializer),
+            Self::Vm(change) => change.serialize(serializer),
+            // The inherent method that `remote = "Self"` derives, so this does not recurse.
+            _ => Self::serialize(self, serializer),
         }
     }
 }
 
-impl Change {
-    /// The first schema that supports it; see [`super::schema`].
-    #[deny(clippy::wildcard_enum_match_arm)]
-    pub fn schema(&self) -> u32 {
-        match self {
-            Self::Command(command) => command.schema(),
-            Self::Added(Added::Rewind | Added::Rebuilt(_) | Added::NixPublished(_)) => 10,
-            Self::Added(Added::Health(HealthChange::Configure(it)))
-                if it.vcpus_per_cpu > Some(100) =>
-            {
-                12
-            }
-            Self::Added(Added::Health(HealthChange::Configure(it)))
-                if !it.team_subnets.is_empty()
-                    || it.memory_overcommit_percent > 0
-                    || it.vcpus_per_cpu.is_some() =>
-            {
-                11
-            }
-            Self::Added(Added::Health(
-                HealthChange::Configure(_)
-                | HealthChange::Describe { .. }
-                | HealthChange::Report { .. }
-                | HealthChange::Await { .. },
-            )) => 10,
-            Self::Added(Added::Failover(
-                FailoverChange::Evacuate { .. }
-                | FailoverChange::Request { .. }
-                | FailoverChange::Begin { .. }
-                | FailoverChange::Fenced { .. },
-            )) => 10,
-            Self::Added(Added::Checkpoint(
-                CheckpointChange::Add { .. }
-                | CheckpointChange::Remove { .. }
-                | CheckpointChange::Fork { .. }
-                | CheckpointChange::Restore { .. },
-            )) => 11,
-            Self::Added(Added::Live(LiveChange::Workload { .. } | LiveChange::Disks { .. })) => 11,
-            Self::Added(Added::SnapshotTaken(_)) => 11,
-            Self::Added(
-                Added::Deleting(..)
-                | Added::Live(
-                    LiveChange::MountError { .. }
-                    | LiveChange::Grouping { .. }
-                    | LiveChange::RetryNodes { .. },
-                )
-                | Added::Snapshot(
-                    SnapshotChange::Add { .. }
-                    | SnapshotChange::Fork { .. }
-                    | SnapshotChange::Begin { .. }
-                    | SnapshotChange::Restore { .. },
-                ),
-            ) => 12,
-            Self::Added(Added::Sandbox(
-                SandboxChange::Create { .. }
-                | SandboxChange::Timeout { .. }
-                | SandboxChange::Retain { .. }
-                | SandboxChange::Expire { .. }
-                | SandboxChange::Seal { .. }
-                | SandboxChange::Tag { .. },
-            )) => 11,
-            Self::Added(Added::Archive(change)) => super::schema::of_archive(change),
-            Self::Added(Added::Owner(
-                OwnerChange::Take { .. }
-                | OwnerChange::Release { .. }
-                | OwnerChange::Approve { .. },
-            )) => 11,
-            Self::Added(Added::Usage(
-                UsageChange::Reserve(_) | UsageChange::Image { .. } | UsageChange::Snapshots { .. },
-            )) => 11,
+/// `#[serde(untagged)]` could not read maps with numbers as keys.
+impl<'de> Deserialize<'de> for Change {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = serde_json::Value::deserialize(deserializer)?;
+        let is_other_topic = |read: &serde_json::Result<Self>| {
+            read.as_ref()
+                .is_err_and(|it| it.to_string().starts_with("unknown variant"))
+        };
+        let mut read = VmChange::deserialize(&json).map(Self::Vm);
+        if is_other_topic(&read) {
+            read = NodeChange::deserialize(&json).map(Self::Node);
         }
+        if is_other_topic(&read) {
+            read = Self::deserialize(&json);
+        }
+        read.map_err(D::Error::custom)
     }
+}
 
+impl Change {
     /// Whether every node of a cluster at this schema can decode it.
     pub fn is_supported(&self, schema: u32) -> bool {
         self.schema() <= schema && (schema >= 11 || !self.has_qualified_key())
@@ -147,140 +284,88 @@ impl Change {
         json.contains(SEPARATOR)
             && serde_json::from_str::<Self>(&json.replace(SEPARATOR, "._")).is_err()
     }
-
-    pub const REWIND: Self = Self::Added(Added::Rewind);
-
-    pub fn deleting(kind: Kind, key: Name) -> Self {
-        Self::Added(Added::Deleting(kind, key))
-    }
-
-    pub fn nix_published(path: &str) -> Self {
-        Self::Added(Added::NixPublished(path.to_owned()))
-    }
 }
 
-impl From<Rebuilt> for Change {
-    fn from(rebuilt: Rebuilt) -> Self {
-        Self::Added(Added::Rebuilt(rebuilt))
-    }
+macro_rules! topics {
+    ($($topic:ident($change:ty))*) => {$(
+        impl From<$change> for Change {
+            fn from(change: $change) -> Self {
+                Self::$topic(change)
+            }
+        }
+    )*};
 }
 
-impl From<SnapshotTaken> for Change {
-    fn from(taken: SnapshotTaken) -> Self {
-        Self::Added(Added::SnapshotTaken(taken))
-    }
+topics! {
+    Node(NodeChange)
+    Vm(VmChange)
+    Image(ImageChange)
+    Operation(OperationChange)
+    Rebuilt(Rebuilt)
+    SnapshotTaken(SnapshotTaken)
+    Health(HealthChange)
+    Failover(FailoverChange)
+    Archive(ArchiveChange)
+    Owner(OwnerChange)
+    Usage(UsageChange)
+    Checkpoint(CheckpointChange)
+    Snapshot(SnapshotChange)
+    Live(LiveChange)
+    Sandbox(SandboxChange)
 }
 
-impl From<Command> for Change {
-    fn from(command: Command) -> Self {
-        Self::Command(command)
+impl VmChange {
+    /// Uses a command that older nodes know, if the VM has no settings.
+    pub fn define(vm: VmDefinition, how: Define) -> Self {
+        if !vm.settings.is_default() {
+            return Self::Define {
+                vm: Box::new(vm),
+                how,
+            };
+        }
+        let spec = vm.spec;
+        match how {
+            Define::Create => Self::Create { spec },
+            Define::Fork => Self::CreateFork { spec },
+            Define::Change => Self::Change { spec },
+            Define::Restart { at_once } => Self::Restart {
+                vm: spec.name.clone(),
+                at_once,
+                next: Some(Box::new(spec)),
+            },
+        }
     }
-}
 
-impl From<HealthChange> for Change {
-    fn from(change: HealthChange) -> Self {
-        Self::Added(Added::Health(change))
-    }
-}
-
-impl From<FailoverChange> for Change {
-    fn from(change: FailoverChange) -> Self {
-        Self::Added(Added::Failover(change))
-    }
-}
-
-impl From<ArchiveChange> for Change {
-    fn from(change: ArchiveChange) -> Self {
-        Self::Added(Added::Archive(change))
-    }
-}
-
-impl From<OwnerChange> for Change {
-    fn from(change: OwnerChange) -> Self {
-        Self::Added(Added::Owner(change))
-    }
-}
-
-impl From<UsageChange> for Change {
-    fn from(change: UsageChange) -> Self {
-        Self::Added(Added::Usage(change))
-    }
-}
-
-impl From<CheckpointChange> for Change {
-    fn from(change: CheckpointChange) -> Self {
-        Self::Added(Added::Checkpoint(change))
-    }
-}
-
-impl From<SnapshotChange> for Change {
-    fn from(change: SnapshotChange) -> Self {
-        Self::Added(Added::Snapshot(change))
-    }
-}
-
-impl From<LiveChange> for Change {
-    fn from(change: LiveChange) -> Self {
-        Self::Added(Added::Live(change))
-    }
-}
-
-impl From<SandboxChange> for Change {
-    fn from(change: SandboxChange) -> Self {
-        Self::Added(Added::Sandbox(change))
+    pub(crate) fn vm(&self) -> &Name {
+        match self {
+            Self::Create { spec } | Self::Change { spec } | Self::CreateFork { spec } => &spec.name,
+            Self::Define { vm, .. } | Self::ForkMemory { vm, .. } => &vm.spec.name,
+            Self::Want { vm, .. }
+            | Self::Restart { vm, .. }
+            | Self::Rest { vm, .. }
+            | Self::Place { vm, .. }
+            | Self::Wake { vm }
+            | Self::Keep { vm, .. }
+            | Self::Recall { vm, .. }
+            | Self::Migrate { vm, .. }
+            | Self::Moving { vm, .. }
+            | Self::Evict { vm, .. }
+            | Self::Report { vm, .. }
+            | Self::Note { vm, .. }
+            | Self::ClaimDisk { vm, .. }
+            | Self::DeleteKeepingDisks { vm }
+            | Self::Warn { vm, .. }
+            | Self::Guest { vm, .. } => vm,
+        }
     }
 }
 
 impl Entry {
     /// Converts the entry from its proposer's clock to the leader's, so that only one clock decides.
     pub fn restamp(&mut self, now_ms: u64) {
-        if let Change::Command(Command::Invite { until_ms, .. }) = &mut self.command {
+        if let Change::Node(NodeChange::Invite { until_ms, .. }) = &mut self.command {
             *until_ms = until_ms.saturating_sub(self.at_ms).saturating_add(now_ms);
         }
         self.at_ms = now_ms;
-    }
-}
-
-impl State {
-    pub(crate) fn run_added(&mut self, added: &Added, at_ms: u64) -> Result<(), Refused> {
-        match added {
-            Added::Health(change @ HealthChange::Configure(_)) => self
-                .change_health(change, at_ms)
-                .map(|()| self.overcommit_all()),
-            Added::Health(change) => self.change_health(change, at_ms),
-            Added::Rewind => {
-                self.rewind(at_ms);
-                Ok(())
-            }
-            _ if self.operations.is_fenced => Err(ResourceError::Fenced.into()),
-            Added::Failover(change) => {
-                self.reindexing(change.vm(), |state| state.change_failover(change, at_ms))
-            }
-            Added::Owner(change) => Ok(self.change_owners(change)?),
-            Added::Checkpoint(change) => {
-                self.reindexing(change.vm(), |state| state.change_checkpoints(change, at_ms))
-            }
-            Added::Live(change) => {
-                self.reindexing(change.vm(), |state| state.change_live(change, at_ms))
-            }
-            Added::Sandbox(change) => {
-                self.reindexing(change.vm(), |state| state.change_sandbox(change, at_ms))
-            }
-            Added::SnapshotTaken(taken) => self.functions.record_snapshot(taken),
-            Added::Snapshot(change) => {
-                self.reindexing(change.vm(), |state| state.change_snapshots(change, at_ms))
-            }
-            Added::Deleting(kind, key) => {
-                self.record_deletion(*kind, key, at_ms);
-                Ok(())
-            }
-            Added::Usage(change) => self.change_usage(change),
-            Added::Archive(change) => self.change_archive(change, at_ms),
-            Added::Rebuilt(rebuilt) => self.replace_snapshot(rebuilt, at_ms),
-            Added::NixPublished(path) => {
-                self.archive.record_closure(path);
-                Ok(())
-            }
-        }
     }
 }

@@ -1,4 +1,4 @@
-//! The entries of the Raft log. Their JSON form is a stored format. Pure.
+//! The released form of the older changes, which cannot gain variants. The daemon uses [`Change`], whose JSON is the same. Pure.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,9 @@ use blixard_api::definition::VmDefinition;
 use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::{Memory, Wanted, downtime_max_ms, first_schema, is_first_schema};
+use crate::{
+    Change, Memory, NodeChange, VmChange, Wanted, downtime_max_ms, first_schema, is_first_schema,
+};
 
 /// A command with its request id and timestamp.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -181,7 +183,7 @@ pub enum Command {
     Ceph(crate::CephChange),
     Keys(crate::KeyChange),
     Tenancy(crate::TenancyChange),
-    Operations(crate::OperationsChange),
+    Operations(crate::AutomationChange),
     Deployment(crate::DeploymentChange),
     Advertise {
         node: NodeId,
@@ -246,72 +248,77 @@ pub enum Found {
     Gone,
 }
 
-impl Command {
-    /// Uses a command that older nodes know, if the VM has no settings.
-    pub fn define(vm: VmDefinition, how: Define) -> Self {
-        if !vm.settings.is_default() {
-            return Self::Define {
-                vm: Box::new(vm),
-                how,
-            };
-        }
-        let spec = vm.spec;
-        match how {
-            Define::Create => Self::Create { spec },
-            Define::Fork => Self::CreateFork { spec },
-            Define::Change => Self::Change { spec },
-            Define::Restart { at_once } => Self::Restart {
-                vm: spec.name.clone(),
-                at_once,
-                next: Some(Box::new(spec)),
-            },
-        }
-    }
-
-    /// The VM and node whose index entries this command may change.
-    pub fn about(&self) -> (Option<&Name>, Option<NodeId>) {
-        match self {
-            Self::Create { spec } | Self::Change { spec } | Self::CreateFork { spec } => {
-                (Some(&spec.name), None)
+/// Converts in both directions. A variant of `$kind` has the same name and fields as that of `Command`.
+macro_rules! adapt {
+    ($($topic:ident($kind:ident) { $($variant:ident { $($field:ident),* })* })* ; { $($command:ident => $change:ident)* }) => {
+        impl From<Command> for Change {
+            fn from(command: Command) -> Self {
+                match command {
+                    $($(Command::$variant { $($field),* } => Self::$topic($kind::$variant { $($field),* }),)*)*
+                    $(Command::$command(it) => Self::$change(it),)*
+                }
             }
-            Self::Define { vm, .. } | Self::ForkMemory { vm, .. } => (Some(&vm.spec.name), None),
-            Self::Want { vm, .. }
-            | Self::Guest { vm, .. }
-            | Self::Rest { vm, .. }
-            | Self::Place { vm, .. }
-            | Self::Operations(crate::OperationsChange::Place { vm, .. })
-            | Self::Wake { vm }
-            | Self::Keep { vm, .. }
-            | Self::Recall { vm, .. }
-            | Self::Migrate { vm, .. }
-            | Self::Moving { vm, .. }
-            | Self::Evict { vm, .. }
-            | Self::Restart { vm, .. }
-            | Self::Note { vm, .. }
-            | Self::ClaimDisk { vm, .. }
-            | Self::DeleteKeepingDisks { vm }
-            | Self::Report { vm, .. } => (Some(vm), None),
-            Self::Join { node, .. }
-            | Self::Leave { node }
-            | Self::Drain { node, .. }
-            | Self::Maintain { node, .. }
-            | Self::Hear { node, .. } => (None, Some(*node)),
-            Self::Deployment(change) => (change.vm(), None),
-            Self::Invite { .. }
-            | Self::Admit { .. }
-            | Self::Tenancy(_)
-            | Self::Operations(_)
-            | Self::Ceph(_)
-            | Self::Keys(_)
-            | Self::Advertise { .. }
-            | Self::TrustNixKey(_)
-            | Self::Network(_)
-            | Self::Route(_)
-            | Self::Function(_)
-            | Self::Grant(_)
-            | Self::Volume(_)
-            | Self::Image(_)
-            | Self::Warn { .. } => (None, None),
         }
+
+        impl Change {
+            /// `None` for a change that is newer than [`Command`].
+            pub(crate) fn into_command(self) -> Option<Command> {
+                Some(match self {
+                    $($(Self::$topic($kind::$variant { $($field),* }) => Command::$variant { $($field),* },)*)*
+                    $(Self::$change(it) => Command::$command(it),)*
+                    _ => return None,
+                })
+            }
+        }
+    };
+}
+
+adapt! {
+    Node(NodeChange) {
+        Join { node, name, resources, labels, taints, schema }
+        Invite { hash, until_ms }
+        Admit { hash, node }
+        Leave { node }
+        Drain { node, is_draining }
+        Hear { node, is_lost }
+        Maintain { node, window_s }
+        Advertise { node, platform }
+    }
+    Vm(VmChange) {
+        Create { spec }
+        Change { spec }
+        Want { vm, wanted, at_once }
+        Restart { vm, at_once, next }
+        Rest { vm, generation }
+        Place { vm, node }
+        Wake { vm }
+        Keep { vm, generation, memory }
+        Recall { vm, generation }
+        Migrate { vm, node, downtime_max_ms }
+        Moving { vm, generation, step }
+        Evict { vm, node }
+        Report { vm, generation, found }
+        Note { vm, generation, what }
+        ClaimDisk { vm, generation, disk, is_claimed }
+        CreateFork { spec }
+        DeleteKeepingDisks { vm }
+        Warn { vm, what }
+        Define { vm, how }
+        Guest { vm, generation, report }
+        ForkMemory { vm, source, changed, memory }
+    }
+    ; {
+        Image => Image
+        Network => Network
+        Route => Route
+        Volume => Volume
+        Function => Function
+        Grant => Grant
+        Ceph => Ceph
+        Keys => Keys
+        Tenancy => Tenancy
+        Operations => Automation
+        Deployment => Deployment
+        TrustNixKey => TrustNixKey
     }
 }

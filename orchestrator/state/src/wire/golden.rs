@@ -96,8 +96,10 @@ fn every_command_occurs_in_a_log() {
         logged.extend(variant(content).map(|(change, _)| format!("{name}.{change}")));
     }
     let enums = [
-        ("", variants::<Command>()),
-        ("", variants::<change::Added>()),
+        ("", variants::<Change>()),
+        ("", variants::<NodeChange>()),
+        ("", variants::<VmChange>()),
+        ("operation", variants::<OperationChange>()),
         ("archive", variants::<ArchiveChange>()),
         ("failover", variants::<FailoverChange>()),
         ("checkpoint", variants::<CheckpointChange>()),
@@ -114,7 +116,7 @@ fn every_command_occurs_in_a_log() {
         ("image", variants::<ImageChange>()),
         ("keys", variants::<KeyChange>()),
         ("network", variants::<NetworkChange>()),
-        ("operations", variants::<OperationsChange>()),
+        ("operations", variants::<AutomationChange>()),
         ("route", variants::<RouteChange>()),
         ("tenancy", variants::<TenancyChange>()),
         ("volume", variants::<VolumeChange>()),
@@ -125,4 +127,15 @@ fn every_command_occurs_in_a_log() {
         .filter(|name| !logged.contains(name))
         .collect();
     assert!(missing.is_empty(), "no golden log has {missing:?}");
+}
+
+#[test]
+fn a_released_command_is_stored_like_the_change_that_it_stands_for() {
+    for Entry { command, .. } in LOGS.iter().flat_map(|(log, _)| requests(log)) {
+        let released = serde_json::from_value::<Command>(json!(command)).ok();
+        assert_eq!(released, command.clone().into_command());
+        assert!(
+            released.is_none_or(|it| json!(it) == json!(command) && Change::from(it) == command)
+        );
+    }
 }

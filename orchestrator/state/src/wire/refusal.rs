@@ -182,4 +182,12 @@ pub enum ResourceError {
     OverShare(Name, usize, String),
     #[error("{0} is in use in another namespace; choose another")]
     TakenElsewhere(String),
+    #[error("a {1} of `{0}` is in progress or being cleaned up; try again when it has finished")]
+    Busy(Name, String),
+    #[error(
+        "the cluster has {0} unfinished operations, which is its limit; check the store with `blixard doctor`"
+    )]
+    TooManyOperations(usize),
+    #[error("the operation was aborted, because its node lost contact with the cluster; try again")]
+    Interrupted,
 }

@@ -9,65 +9,26 @@ use blixard_api::definition::VmSettings;
 use blixard_api::model::{Labels, VmSpec, is_plain_label};
 
 use crate::{
-    ArchiveChange, CephChange, Command, Define, DeploymentChange, Found, FunctionChange,
-    GrantChange, GuestReport, ImageChange, KeyChange, Moving, NetworkChange, OperationsChange,
-    RolloutStep, RouteChange, TenancyChange, VolumeChange,
+    ArchiveChange, AutomationChange, CephChange, Change, CheckpointChange, Define,
+    DeploymentChange, FailoverChange, Found, FunctionChange, GrantChange, GuestReport,
+    HealthChange, ImageChange, KeyChange, LiveChange, Moving, NetworkChange, NodeChange,
+    OperationChange, OwnerChange, RolloutStep, RouteChange, SandboxChange, SnapshotChange,
+    TenancyChange, UsageChange, VmChange, VolumeChange,
 };
 
 /// No cluster has this schema.
 const UNSUPPORTED: u32 = u32::MAX;
 
-impl Command {
+impl Change {
+    #[expect(
+        clippy::too_many_lines,
+        reason = "it lists every variant, so that a new one needs a decision"
+    )]
     pub fn schema(&self) -> u32 {
         match self {
-            Self::Invite { .. }
-            | Self::Admit { .. }
-            | Self::Leave { .. }
-            | Self::Drain { .. }
-            | Self::Hear { .. }
-            | Self::Want { at_once: false, .. }
-            | Self::Rest { .. }
-            | Self::Place { .. }
-            | Self::Wake { .. }
-            | Self::Keep { .. }
-            | Self::Recall { .. }
-            | Self::Migrate { .. }
-            | Self::Moving {
-                step:
-                    Moving::Ready | Moving::HandOver | Moving::Arrived { .. } | Moving::Failed { .. },
-                ..
-            }
-            | Self::Evict { .. }
-            | Self::Report {
-                found:
-                    Found::Running
-                    | Found::Stopping
-                    | Found::Failed { .. }
-                    | Found::Unfit { .. }
-                    | Found::Died
-                    | Found::PoweredOff
-                    | Found::Stopped
-                    | Found::Asleep
-                    | Found::Suspended
-                    | Found::Gone,
-                ..
-            } => 1,
-            Self::Join { labels, .. } => of_labels(labels),
-            Self::Create { spec } | Self::Change { spec } => of_spec(spec),
-            Self::Restart { next, .. } => next.as_deref().map_or(1, of_spec).max(2),
-            Self::Want { at_once: true, .. } | Self::Note { .. } => 2,
-            Self::Maintain { .. }
-            | Self::ClaimDisk { .. }
-            | Self::CreateFork { .. }
-            | Self::DeleteKeepingDisks { .. }
-            | Self::Warn { .. } => 6,
+            Self::Node(change) => of_node(change),
+            Self::Vm(change) => of_vm(change),
             Self::Image(change) => of_image(change),
-            Self::Define {
-                vm,
-                how: Define::Create | Define::Fork | Define::Change | Define::Restart { .. },
-            }
-            | Self::ForkMemory { vm, .. } => of_settings(&vm.settings),
-            Self::Guest { report, .. } => of_guest(report),
             Self::Network(NetworkChange::Put { .. } | NetworkChange::Delete { .. })
             | Self::Route(
                 RouteChange::PutService(_)
@@ -81,13 +42,134 @@ impl Command {
             Self::Function(change) => of_function(change),
             Self::Grant(GrantChange::Advertise { host, .. }) if host.other_platform.is_some() => 8,
             Self::Grant(GrantChange::Advertise { .. } | GrantChange::Set { .. }) => 7,
-            Self::Advertise { .. } | Self::TrustNixKey(_) => 8,
+            Self::TrustNixKey(_) => 8,
             Self::Ceph(change) => of_ceph(change),
             Self::Keys(change) => of_keys(change),
             Self::Tenancy(change) => of_tenancy(change),
-            Self::Operations(change) => of_operations(change),
+            Self::Automation(change) => of_automation(change),
             Self::Deployment(change) => of_deployment(change),
+            Self::Operation(
+                OperationChange::Begin { .. }
+                | OperationChange::Finish { .. }
+                | OperationChange::Abort { .. }
+                | OperationChange::Forget { .. },
+            ) => 12,
+            Self::Rewind | Self::Rebuilt(_) | Self::NixPublished(_) => 10,
+            Self::Health(HealthChange::Configure(it)) if it.vcpus_per_cpu > Some(100) => 12,
+            Self::Health(HealthChange::Configure(it))
+                if !it.team_subnets.is_empty()
+                    || it.memory_overcommit_percent > 0
+                    || it.vcpus_per_cpu.is_some() =>
+            {
+                11
+            }
+            Self::Health(
+                HealthChange::Configure(_)
+                | HealthChange::Describe { .. }
+                | HealthChange::Report { .. }
+                | HealthChange::Await { .. },
+            ) => 10,
+            Self::Failover(
+                FailoverChange::Evacuate { .. }
+                | FailoverChange::Request { .. }
+                | FailoverChange::Begin { .. }
+                | FailoverChange::Fenced { .. },
+            ) => 10,
+            Self::Checkpoint(
+                CheckpointChange::Add { .. }
+                | CheckpointChange::Remove { .. }
+                | CheckpointChange::Fork { .. }
+                | CheckpointChange::Restore { .. },
+            ) => 11,
+            Self::Live(LiveChange::Workload { .. } | LiveChange::Disks { .. }) => 11,
+            Self::SnapshotTaken(_) => 11,
+            Self::Deleting(..)
+            | Self::Live(
+                LiveChange::MountError { .. }
+                | LiveChange::Grouping { .. }
+                | LiveChange::RetryNodes { .. },
+            )
+            | Self::Snapshot(
+                SnapshotChange::Add { .. }
+                | SnapshotChange::Fork { .. }
+                | SnapshotChange::Begin { .. }
+                | SnapshotChange::Restore { .. },
+            ) => 12,
+            Self::Sandbox(
+                SandboxChange::Create { .. }
+                | SandboxChange::Timeout { .. }
+                | SandboxChange::Retain { .. }
+                | SandboxChange::Expire { .. }
+                | SandboxChange::Seal { .. }
+                | SandboxChange::Tag { .. },
+            ) => 11,
+            Self::Archive(change) => of_archive(change),
+            Self::Owner(
+                OwnerChange::Take { .. }
+                | OwnerChange::Release { .. }
+                | OwnerChange::Approve { .. },
+            ) => 11,
+            Self::Usage(
+                UsageChange::Reserve(_) | UsageChange::Image { .. } | UsageChange::Snapshots { .. },
+            ) => 11,
         }
+    }
+}
+
+fn of_node(change: &NodeChange) -> u32 {
+    match change {
+        NodeChange::Invite { .. }
+        | NodeChange::Admit { .. }
+        | NodeChange::Leave { .. }
+        | NodeChange::Drain { .. }
+        | NodeChange::Hear { .. } => 1,
+        NodeChange::Join { labels, .. } => of_labels(labels),
+        NodeChange::Maintain { .. } => 6,
+        NodeChange::Advertise { .. } => 8,
+    }
+}
+
+fn of_vm(change: &VmChange) -> u32 {
+    match change {
+        VmChange::Want { at_once: false, .. }
+        | VmChange::Rest { .. }
+        | VmChange::Place { .. }
+        | VmChange::Wake { .. }
+        | VmChange::Keep { .. }
+        | VmChange::Recall { .. }
+        | VmChange::Migrate { .. }
+        | VmChange::Moving {
+            step: Moving::Ready | Moving::HandOver | Moving::Arrived { .. } | Moving::Failed { .. },
+            ..
+        }
+        | VmChange::Evict { .. }
+        | VmChange::Report {
+            found:
+                Found::Running
+                | Found::Stopping
+                | Found::Failed { .. }
+                | Found::Unfit { .. }
+                | Found::Died
+                | Found::PoweredOff
+                | Found::Stopped
+                | Found::Asleep
+                | Found::Suspended
+                | Found::Gone,
+            ..
+        } => 1,
+        VmChange::Create { spec } | VmChange::Change { spec } => of_spec(spec),
+        VmChange::Restart { next, .. } => next.as_deref().map_or(1, of_spec).max(2),
+        VmChange::Want { at_once: true, .. } | VmChange::Note { .. } => 2,
+        VmChange::ClaimDisk { .. }
+        | VmChange::CreateFork { .. }
+        | VmChange::DeleteKeepingDisks { .. }
+        | VmChange::Warn { .. } => 6,
+        VmChange::Define {
+            vm,
+            how: Define::Create | Define::Fork | Define::Change | Define::Restart { .. },
+        }
+        | VmChange::ForkMemory { vm, .. } => of_settings(&vm.settings),
+        VmChange::Guest { report, .. } => of_guest(report),
     }
 }
 
@@ -211,18 +293,18 @@ fn of_tenancy(change: &TenancyChange) -> u32 {
     }
 }
 
-fn of_operations(change: &OperationsChange) -> u32 {
+fn of_automation(change: &AutomationChange) -> u32 {
     match change {
-        OperationsChange::PutGit(_)
-        | OperationsChange::GitSynced(..)
-        | OperationsChange::PutBackup(_)
-        | OperationsChange::BackupRan(..)
-        | OperationsChange::Trigger(..)
-        | OperationsChange::Delete(..)
-        | OperationsChange::Identify(_)
-        | OperationsChange::Place { .. }
-        | OperationsChange::Fence => 9,
-        OperationsChange::Restore(backup) => backup.schema.max(9),
+        AutomationChange::PutGit(_)
+        | AutomationChange::GitSynced(..)
+        | AutomationChange::PutBackup(_)
+        | AutomationChange::BackupRan(..)
+        | AutomationChange::Trigger(..)
+        | AutomationChange::Delete(..)
+        | AutomationChange::Identify(_)
+        | AutomationChange::Place { .. }
+        | AutomationChange::Fence => 9,
+        AutomationChange::Restore(backup) => backup.schema.max(9),
     }
 }
 
@@ -245,7 +327,7 @@ fn of_deployment(change: &DeploymentChange) -> u32 {
     }
 }
 
-pub(crate) fn of_archive(change: &ArchiveChange) -> u32 {
+fn of_archive(change: &ArchiveChange) -> u32 {
     match change {
         ArchiveChange::PurgeVm(_)
         | ArchiveChange::RetireVm { .. }

@@ -6,7 +6,7 @@ use blixard_api::config::Accelerator;
 use blixard_api::model::{Name, VmSpec};
 use serde_json::json;
 
-use super::hotplug::{BRIDGE, Disk};
+use super::hotplug::{BRIDGE, Disk, IO_THREAD};
 use super::pages::RAM_BLOCK;
 use super::{process, sandbox};
 use crate::pages::RAM_FILE;
@@ -21,6 +21,8 @@ const RECONNECT_SECONDS: u32 = 3600;
 
 /// First QEMU version with `-run-with user=`. QEMU 10 removes `-runas`.
 const RUN_WITH: (u32, u32) = (9, 1);
+/// First QEMU version with the `queue_reset` property.
+const QUEUE_RESET: (u32, u32) = (7, 2);
 /// First QEMU version that supports the pinned machine type.
 const MACHINE_FROM: (u32, u32) = (7, 2);
 /// QEMU removes a machine type six years after its release, so this version needs a newer one.
@@ -67,6 +69,7 @@ pub(super) struct Machine<'a> {
     /// The UID that QEMU switches to before the guest starts. `None` keeps the daemon's user.
     pub(super) user: Option<u32>,
     pub(super) version: (u32, u32),
+    pub(super) has_vhost_net: bool,
     /// QEMU's working directory, which holds its sockets.
     pub(super) folder: &'a Path,
     pub(super) log: &'a Path,
@@ -124,6 +127,12 @@ impl Machine<'_> {
             format!("socket,id=console,path=console,server=on,wait=off,logfile={log},logappend=on"),
         );
         add("-serial", "chardev:console".to_owned());
+        if let Some(id) = self.devices.generation_id {
+            add("-device", format!("vmgenid,guid={}", guid(id)));
+        }
+        if self.devices.has_io_thread {
+            add("-object", format!("iothread,id={IO_THREAD}"));
+        }
         self.add_devices(&mut add);
         self.add_shares(add);
         // Start paused, because a memory image's device state would resume the guest immediately.
@@ -183,10 +192,7 @@ impl Machine<'_> {
         let spec = self.spec;
         add("-device", "virtio-rng-pci".to_owned());
         let (backend, options) = match &self.devices.interface {
-            Some(Interface { tap, mac, mtu }) => (
-                format!("tap,id=network,ifname={tap},script=no,downscript=no"),
-                format!(",mac={mac},host_mtu={mtu}"),
-            ),
+            Some(interface) => self.tap(interface),
             None => (self.network(), String::new()),
         };
         add("-netdev", backend);
@@ -194,6 +200,7 @@ impl Machine<'_> {
             "-device",
             format!("virtio-net-pci,netdev=network,romfile={options}"),
         );
+
         if self.devices.slots.is_some() {
             add(
                 "-device",
@@ -253,12 +260,45 @@ impl Machine<'_> {
         }
     }
 
+    /// The backend, and the options of its device.
+    fn tap(&self, Interface { tap, mac, mtu }: &Interface) -> (String, String) {
+        let mut backend = format!("tap,id=network,ifname={tap},script=no,downscript=no");
+        let mut device = format!(",mac={mac},host_mtu={mtu}");
+        let Some(queues) = self.devices.network_queues else {
+            return (backend, device);
+        };
+        if self.has_vhost_net {
+            backend += ",vhost=on";
+        }
+        if queues > 1 {
+            backend += &format!(",queues={queues}");
+            device += &format!(",mq=on,vectors={}", 2 * queues + 2);
+        }
+        // The kernel's backend lacks this feature, and the VM may move to a node that uses it.
+        if self.version >= QUEUE_RESET {
+            device += ",queue_reset=off";
+        }
+        (backend, device)
+    }
+
     fn network(&self) -> String {
         // QEMU picks a free host port, which `ports.rs` looks up.
         let ways = self.spec.ports.iter();
         let ways = ways.map(|port| format!(",hostfwd=tcp:127.0.0.1:0-:{}", port.to));
         format!("user,id=network{}", ways.collect::<String>())
     }
+}
+
+fn guid(id: u128) -> String {
+    let hex = format!("{id:032x}");
+    [
+        &hex[..8],
+        &hex[8..12],
+        &hex[12..16],
+        &hex[16..20],
+        &hex[20..],
+    ]
+    .join("-")
 }
 
 /// Passes the guest's flushes and discards through to the export.

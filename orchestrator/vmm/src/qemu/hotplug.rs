@@ -21,6 +21,7 @@ use crate::{Devices, HypervisorError};
 
 /// The root bus of `q35` has no hot-plug slots.
 pub(super) const BRIDGE: &str = "disks";
+pub(super) const IO_THREAD: &str = "disk-io";
 const EJECT_WAIT_MAX: Duration = Duration::from_secs(30);
 
 type Result<T = ()> = std::result::Result<T, HypervisorError>;
@@ -29,6 +30,7 @@ pub(super) struct Disk {
     /// The disk's hot-plug slot, or its index if it has none.
     number: usize,
     is_on_bridge: bool,
+    io_thread: Option<&'static str>,
     boot_index: Option<usize>,
     serial: String,
     size_bytes: f64,
@@ -44,6 +46,7 @@ impl Disk {
             Self {
                 number: slot.map_or(index, |it| usize::from(*it)),
                 is_on_bridge: slot.is_some(),
+                io_thread: devices.has_io_thread.then_some(IO_THREAD),
                 // With `-kernel`, the kernel takes the first boot index.
                 boot_index: spec.kernel.is_none().then_some(index),
                 serial: serial(spec, &disk.name),
@@ -76,6 +79,7 @@ impl Disk {
             ("write-cache", "on".to_owned()),
         ];
         options.extend(self.boot_index.map(|it| ("bootindex", it.to_string())));
+        options.extend(self.io_thread.map(|it| ("iothread", it.to_owned())));
         if self.is_on_bridge {
             options.extend([
                 ("id", format!("slot{number}")),

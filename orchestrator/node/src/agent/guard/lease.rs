@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::agent::plan::LEASE;
 use orchestrator_cluster::raft::{AskError, Cluster};
-use orchestrator_state::{Command, State};
+use orchestrator_state::{NodeChange, State};
 
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -163,14 +163,14 @@ pub async fn renew(cluster: &Cluster, mut send: impl FnMut(Option<Grant>)) {
 /// Asks the cluster for a maintenance window, and returns the guard's grant for it.
 pub async fn begin_maintenance(cluster: &Cluster, window_s: u32) -> Result<Grant, AskError> {
     let end = Instant::now() + Duration::from_secs(window_s.into()).max(LEASE);
-    let command = Command::Maintain {
+    let command = NodeChange::Maintain {
         node: cluster.me,
         window_s: Some(window_s),
     };
     let announce = Box::pin(async {
         loop {
             let announced = async {
-                cluster.ask(None, command.clone()).await?;
+                cluster.commit(None, command.clone()).await?;
                 cluster.current().await
             };
             match announced.await {
@@ -196,9 +196,9 @@ pub async fn end_late_maintenance(cluster: &Cluster) {
             // The next iteration retries after a failure.
             drop(
                 cluster
-                    .ask(
+                    .commit(
                         None,
-                        Command::Maintain {
+                        NodeChange::Maintain {
                             node,
                             window_s: None,
                         },

@@ -11,7 +11,7 @@ use blixard_api::client::ReadWrite;
 use tokio::io::AsyncWrite;
 
 use crate::agent::Agent;
-use orchestrator_state::{Command, GuestReport, Move};
+use orchestrator_state::{GuestReport, Move, VmChange};
 use orchestrator_vmm::{Hypervisor, HypervisorError, VmInstance};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,9 +39,9 @@ impl<H: Hypervisor, D> Agent<H, D> {
                     bytes: sent.load(Ordering::Relaxed),
                 };
                 self.cluster
-                    .ask(
+                    .commit(
                         None,
-                        Command::Guest {
+                        VmChange::Guest {
                             vm: instance.name.clone(),
                             generation: instance.generation,
                             report,

@@ -26,7 +26,7 @@ use crate::functions::lock;
 use crate::storage::Storage as _;
 use orchestrator_cluster::raft::Cluster;
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Command, FunctionChange};
+use orchestrator_state::{Change, FunctionChange};
 use orchestrator_vmm::memory::image;
 use orchestrator_vmm::memory::image::{Header, RAM_AT};
 use orchestrator_vmm::memory::pager;
@@ -324,7 +324,7 @@ impl MicroVms {
                 .map_err(io::Error::other)?;
         }
         cluster
-            .ask(None, Command::Function(FunctionChange::Purged { id }))
+            .commit(None, Change::Function(FunctionChange::Purged { id }))
             .await
             .map(drop)
             .map_err(io::Error::other)

@@ -16,7 +16,7 @@ use crate::functions::{Event, Functions};
 use orchestrator_cluster::raft::AskError;
 use orchestrator_runtime::tasks;
 use orchestrator_runtime::tasks::Task;
-use orchestrator_state::{Command, FunctionChange, State, Tick};
+use orchestrator_state::{Change, FunctionChange, State, Tick};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// After an outage, older ticks are skipped.
@@ -37,7 +37,7 @@ pub async fn run(functions: &Arc<Functions>, now_ms: impl Fn() -> u64) {
         let outcomes = futures_util::future::join_all(
             changes
                 .into_iter()
-                .map(|it| cluster.ask(None, Command::Function(it))),
+                .map(|it| cluster.commit(None, Change::Function(it))),
         )
         .await;
         let claimed = cluster.known().look(|state| {
@@ -110,8 +110,8 @@ async fn deliver(functions: Arc<Functions>, name: Name, tick: Tick) {
             .warn(&name, format!("gave up on the cron event of {time}: {why}"))
             .await;
     }
-    let finish = Command::Function(FunctionChange::FinishTick { name, id: tick.id });
-    while let Err(AskError::Unavailable(_)) = functions.cluster.ask(None, finish.clone()).await {
+    let finish = Change::Function(FunctionChange::FinishTick { name, id: tick.id });
+    while let Err(AskError::Unavailable(_)) = functions.cluster.commit(None, finish.clone()).await {
         sleep(INTERVAL).await;
     }
     std::future::pending::<()>().await;

@@ -16,7 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ApiError, Node, Result};
 use orchestrator_cluster::raft::AskError;
+use orchestrator_node::operations::Task;
 use orchestrator_node::storage::Storage as _;
+use orchestrator_node::volume_locks;
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_state::{ArchiveChange, Retention, Vm, VolumeOutcome, Wanted, archived_disk};
 
@@ -72,11 +74,9 @@ impl Node {
             }
             let taken = match self.forward_to(node, &Options::default())? {
                 Some(other) => {
-                    let body = serde_json::json!(request);
                     other
-                        .ask_patiently(hyper::Method::POST, "/cluster/backup", Some(&body))
+                        .send(hyper::Method::POST, "/cluster/backup", &request)
                         .await
-                        .map_err(Into::into)
                 }
                 None => self.back_up_local_vm(&request).await,
             };
@@ -99,17 +99,9 @@ impl Node {
         let disks = Vec::from_iter(disks.filter(|it| vm.made.contains(it)));
         match disks.first().filter(|_| vm.placement.is_none()) {
             Some(first) => {
-                let lock = |token| {
-                    ArchiveChange::LockVm {
-                        disk: first.clone(),
-                        node: self.cluster.me,
-                        token,
-                    }
-                    .into()
-                };
+                let lock = volume_locks::of_vm(&self.cluster, first);
                 let work = |generation| self.back_up_offline(request, &disks, generation);
-                self.with_lock(first, lock, &Options::default(), work)
-                    .await?;
+                volume_locks::with_lock(&self.cluster, first, lock, None, work).await?;
             }
             None => {
                 self.back_up_disks(request, &vm, &disks).await?;
@@ -179,17 +171,26 @@ impl Node {
                 .iter()
                 .any(|it| it.name == *snapshot)
             {
-                self.remove_snapshot(disk, snapshot).await?;
+                self.snapshots().remove(disk, snapshot).await?;
             }
             self.make_room_for_backup(disk, snapshot).await?;
         }
-        if let Err(error) = self.snapshot_together(vm, disks, snapshot).await {
+        let task = Task::SnapshotForBackup {
+            name: snapshot.clone(),
+            disks: disks.to_vec(),
+        };
+        if let Err(error) = self
+            .run_task(&vm.spec.name, task, &Options::default())
+            .await
+        {
             // A group's root has a size limit. This makes room for the next attempt.
             for disk in disks
                 .iter()
                 .filter(|_| error.message.contains("delete snapshots of"))
             {
-                self.prune_automatic(disk, 0, 1, snapshot).await?;
+                self.snapshots()
+                    .prune_automatic(disk, 0, 1, snapshot)
+                    .await?;
             }
             return Err(error);
         }
@@ -212,7 +213,7 @@ impl Node {
                 &policy.name,
                 policy.keep,
             ) {
-                self.remove_snapshot(disk, &old).await?;
+                self.snapshots().remove(disk, &old).await?;
             }
         }
         Ok(())
@@ -228,7 +229,7 @@ impl Node {
         for Snapshot { name, .. } in self.disks.list_snapshots(&volume).await? {
             if policy_of(&name).is_some() && kept.iter().all(|it| it.name != name) {
                 self.disks.open(&volume, generation).await?;
-                self.remove_snapshot(&volume, &name).await?;
+                self.snapshots().remove(&volume, &name).await?;
             }
         }
         Ok(())
@@ -320,7 +321,7 @@ impl Node {
         };
         self.disks.open(disk, generation).await?;
         for snapshot in snapshots {
-            self.remove_snapshot(disk, &snapshot).await?;
+            self.snapshots().remove(disk, &snapshot).await?;
         }
         self.disks.release(disk).await?;
         if retention == Retention::Backups {

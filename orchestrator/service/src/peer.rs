@@ -1,0 +1,98 @@
+//! Forwards a request to the node that must handle it.
+//!
+//! A forwarded request is marked, so that its receiver handles it even if the two nodes disagree about the right one.
+
+use blixard_api::client::{Client, ClientError, Stream};
+use blixard_api::model::NodeId;
+use blixard_api::requests::Options;
+use hyper::Method;
+use orchestrator_cluster::raft::Cluster;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::{ApiError, Node, Result};
+
+/// Another node of the cluster.
+#[derive(Debug)]
+pub(crate) struct Peer {
+    node: NodeId,
+    client: Client,
+    cluster: Cluster,
+}
+
+impl<H, S> Node<H, S> {
+    /// Returns `node` if the request has to be forwarded there.
+    pub(crate) fn forward_to(
+        &self,
+        node: Option<NodeId>,
+        options: &Options,
+    ) -> Result<Option<Peer>> {
+        let other = node.filter(|it| *it != self.cluster.me && !options.passed_on);
+        other.map(|it| self.peer(it)).transpose()
+    }
+
+    /// The other nodes that are not lost.
+    pub(crate) fn peers(&self) -> Vec<Peer> {
+        let others = self.cluster.known().look(|state| {
+            let others = state
+                .nodes
+                .iter()
+                .filter(|(id, it)| **id != self.cluster.me && !it.is_lost);
+            Vec::from_iter(others.map(|it| *it.0))
+        });
+        others.into_iter().flat_map(|it| self.peer(it)).collect()
+    }
+
+    fn peer(&self, node: NodeId) -> Result<Peer> {
+        Ok(Peer {
+            node,
+            client: self.cluster.client(node)?,
+            cluster: self.cluster.clone(),
+        })
+    }
+}
+
+impl Peer {
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        Ok(self.client.ask(Method::GET, &marked(path), None).await?)
+    }
+
+    /// A change can wait in the other node's queue for long, so this waits until that node is declared lost.
+    pub(crate) async fn send<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T> {
+        let (path, body) = (marked(path), serde_json::json!(body));
+        let (known, mut changes) = (self.cluster.known(), self.cluster.known().changes());
+        let is_present =
+            || known.look(|state| state.nodes.get(&self.node).is_some_and(|it| !it.is_lost));
+        let lost = async { while changes.changed().await.is_ok() && is_present() {} };
+        let why = tokio::select! {
+            response = self.client.ask_with_code(method, &path, Some(&body).filter(|it| !it.is_null())) => match response {
+                Err((error @ ClientError::Unreachable { .. }, _)) => error.to_string(),
+                response => return Ok(response?),
+            },
+            () = lost => format!("{} is lost", self.client.address),
+        };
+        Err(ApiError::unavailable(format!(
+            "{why}; the operation may still have succeeded, so check before you repeat it"
+        )))
+    }
+
+    pub(crate) async fn bytes(&self, path: &str) -> Result<Vec<u8>> {
+        Ok(self.client.bytes(&marked(path)).await?.to_vec())
+    }
+
+    pub(crate) async fn open(&self, path: &str) -> Result<Stream> {
+        Ok(Box::new(self.client.open(&marked(path)).await?))
+    }
+}
+
+fn marked(path: &str) -> String {
+    format!(
+        "{path}{}passed_on=true",
+        if path.contains('?') { '&' } else { '?' }
+    )
+}
