@@ -97,6 +97,7 @@ mod tests {
             Export::named("../x y").drain().path,
             "/api/exports/..%2Fx%20y/drain"
         );
+        assert_eq!(Group::named("../x y").get().path, "/api/groups/..%2Fx%20y");
     }
 
     #[test]

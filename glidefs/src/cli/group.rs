@@ -328,12 +328,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_cannot_leave_their_place_in_the_path() {
-        assert_eq!(path("db", "/fork"), "/api/groups/db/fork");
-        assert_eq!(path("../x y", ""), "/api/groups/..%2Fx%20y");
-    }
-
-    #[test]
     fn each_member_has_one_fork() {
         let forks = |members: &[&str]| {
             let members: Vec<String> = members.iter().map(|it| (*it).to_owned()).collect();

@@ -5,10 +5,8 @@ use crate::control::testing;
 
 fn text() -> String {
     let meters = testing::meters(1000, vec![testing::export("vm-a")]);
-    let journal = crate::control::DurabilityDocument {
-        name: "vm-a".to_owned(),
-        ..Default::default()
-    };
+    let mut journal = crate::control::DurabilityDocument::default();
+    journal.name = "vm-a".to_owned();
     render_with_journals(meters, Process::default(), vec![journal])
 }
 

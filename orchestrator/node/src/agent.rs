@@ -402,7 +402,10 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let turn = match self.starts.try_acquire() {
             Ok(turn) => Some(turn),
             Err(_) => {
-                let turn = self.starts.acquire().await.ok();
+                let turn = tokio::select! {
+                 turn = self.starts.acquire() => turn.ok(),
+                 () = self.wanted_otherwise(vm) => return Ok(()),
+                };
                 // The VM may have been stopped or moved while it waited.
                 if !self.is_current(vm).await? {
                     return Ok(());
@@ -644,23 +647,4 @@ fn next(
         failed_for: since(memory.failed_at),
         cut_off_for,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_step_goes_on_while_something_waits_for_it() {
-        let (talk, listens) = tokio::sync::oneshot::channel();
-        let mut steps = Steps::default();
-        let step = async move {
-            tokio::task::yield_now().await;
-            talk.send(()).expect("somebody listens");
-            ("web".parse().expect("a name"), Step::End, Ok(()))
-        };
-        steps.running.push(Box::pin(step));
-        let heard = tokio::time::timeout(Duration::from_secs(60), steps.beside(listens));
-        assert!(heard.await.is_ok(), "both wait for each other");
-    }
 }

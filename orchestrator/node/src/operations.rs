@@ -183,6 +183,18 @@ impl Recorder {
     }
 
     pub async fn begin(&mut self, kind: OperationKind) -> Result<(), AskError> {
+        // Its cleanup would take this operation's effects for its own.
+        let unclean = self
+            .operations
+            .0
+            .borrow()
+            .failed
+            .iter()
+            .find(|(id, it)| **id != self.id && it.conflicts_with(&kind))
+            .map(|it| it.1.busy());
+        if let Some(busy) = unclean {
+            return Err(busy.into());
+        }
         let begin = OperationChange::Begin {
             id: self.id.clone(),
             node: self.cluster.me,

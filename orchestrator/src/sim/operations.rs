@@ -112,6 +112,26 @@ async fn prepare(play: &mut Play, kind: Kind, key: &str) -> (Vm, NodeId) {
     (settle(play).await.vms[&key].clone(), node)
 }
 
+async fn import(cluster: Cluster, operations: Operations, here: Here, id: Name) -> bool {
+    let image = json!({"id": id, "name": id, "version": 1, "is_ready": false, "created_ms": 0, "command_line": "", "parts": {}});
+    let store = async {
+        for name in [Part::Disk, Part::Kernel].map(|it| it.volume(&id)) {
+            here.make(&DiskSpec {
+                name,
+                size_gb: 1.0,
+                from: None,
+                limits: None,
+            })
+            .await?;
+            sleep(2 * STEP).await;
+        }
+        Ok::<_, StepError>(())
+    };
+    images::add(&cluster, &operations, from_value(image).unwrap(), store)
+        .await
+        .is_ok()
+}
+
 /// Starts the operation as the service does. What it creates is named `new`.
 fn start(play: &Play, kind: Kind, vm: &Vm, node: NodeId, new: &Name) -> JoinHandle<bool> {
     let (cluster, operations) = (
@@ -168,27 +188,7 @@ fn start(play: &Play, kind: Kind, vm: &Vm, node: NodeId, new: &Name) -> JoinHand
                 },
             )
         }
-        Kind::Import => {
-            return tokio::task::spawn_local(async move {
-                let image = from_value(json!({"id": new, "name": new, "version": 1, "is_ready": false, "created_ms": 0, "command_line": "", "parts": {}})).unwrap();
-                let store = async {
-                    for part in [Part::Disk, Part::Kernel] {
-                        here.prepare(&new).await?;
-                        here.make(&DiskSpec {
-                            name: part.volume(&new),
-                            size_gb: 1.0,
-                            from: None,
-                            limits: None,
-                        })
-                        .await?;
-                    }
-                    Ok::<_, StepError>(here.prepare(&new).await?)
-                };
-                images::add(&cluster, &operations, image, store)
-                    .await
-                    .is_ok()
-            });
-        }
+        Kind::Import => return tokio::task::spawn_local(import(cluster, operations, here, new)),
     };
     tokio::task::spawn_local(
         async move { operations.run(&cluster, &subject, task, None).await.is_ok() },

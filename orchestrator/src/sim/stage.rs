@@ -12,19 +12,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use blixard_api::model::{Generation, Name, NodeId, VmSpec};
-use blixard_api::platform::Vmm;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use blixard_api::model::{Generation, Name, NodeId};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::time::Instant;
 
 use super::Chance;
 use super::absence::Absences;
 use super::linear::History;
 use orchestrator_node::agent::guard::{Instance, Ownership};
-use orchestrator_vmm::memory::{Capture, Paging};
-use orchestrator_vmm::{
-    Activity, Capabilities, Devices, Hypervisor, HypervisorError, Status, VmInstance,
-};
+use orchestrator_vmm::{HypervisorError, Status};
 use storage::Volume;
 
 /// A node that has been reachable again for this long must not be considered lost.

@@ -65,7 +65,7 @@ pub enum OperationKind {
         name: String,
         volumes: Vec<ExportName>,
     },
-    /// Keeps a snapshot while sandboxes are forked from it. It never finishes, and recovery deletes the snapshot.
+    /// Keeps a snapshot while sandboxes are forked from it. Recovery deletes the snapshot.
     TemporarySnapshot {
         vm: Name,
         name: String,
@@ -150,7 +150,7 @@ impl OperationKind {
         }
     }
 
-    fn conflicts_with(&self, other: &Self) -> bool {
+    pub fn conflicts_with(&self, other: &Self) -> bool {
         self.is_exclusive() && other.is_exclusive() && self.subject() == other.subject()
             || self.forks().iter().any(|it| other.creates(&it.name))
     }
@@ -159,7 +159,7 @@ impl OperationKind {
         self.forks().iter().any(|it| *it.name == *volume)
     }
 
-    fn busy(&self) -> Refused {
+    pub fn busy(&self) -> Refused {
         ResourceError::Busy(self.subject().clone(), self.verb().to_owned()).into()
     }
 }

@@ -1,36 +1,32 @@
-//! Routes each VM to its driver, and detects what the host can run.
+//! A node's drivers, and what its host can run.
+
+mod router;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::num::NonZeroU16;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::client::Stream;
-use blixard_api::definition::Hardware;
 use blixard_api::hardware::Abilities;
-use blixard_api::model::{Generation, Name, VmSpec};
+use blixard_api::model::Generation;
 use blixard_api::paths::find_program;
 use blixard_api::platform::{Feature, Platform, Vmm};
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::qemu::fencing::{self, QemuFencing};
 use super::qemu::{Accelerator, Qemu};
 use super::runner::{self, Runner};
 use super::{
-    Activity, Capabilities, Devices, Fencing, Hypervisor, HypervisorError, Instance, VmInstance,
+Fencing, Instance,
     sandbox, shares,
 };
-use crate::memory::{Capture, Paging};
+use crate::driver::Result;
 use orchestrator_runtime::program;
 
 /// The oldest versions that the drivers work with.
 const MINIMUM_VERSIONS: [(Vmm, (u32, u32)); 2] =
     [(Vmm::Qemu, (6, 0)), (Vmm::CloudHypervisor, (52, 0))];
 const VERSION_WAIT_MAX: Duration = Duration::from_secs(10);
-
-type Result<T = ()> = std::result::Result<T, HypervisorError>;
 
 /// All drivers of a node. Dereferences to the QEMU driver.
 #[derive(Clone, Debug)]
@@ -43,16 +39,6 @@ pub struct Drivers {
     pub abilities: Option<Arc<Abilities>>,
     /// The installed hypervisors that are too old, each with what to do.
     pub outdated: Vec<String>,
-}
-
-/// Awaits a method of the driver that has the instance.
-macro_rules! route {
-    ($self:ident, $name:expr, $generation:expr, $($call:tt)*) => {
-        match $self.runner.has(&$name, $generation) {
-            true => $self.runner.$($call)*.await,
-            false => $self.qemu.$($call)*.await,
-        }
-    };
 }
 
 impl Drivers {
@@ -151,223 +137,6 @@ impl std::ops::Deref for Drivers {
 
     fn deref(&self) -> &Qemu {
         &self.qemu
-    }
-}
-
-impl Hypervisor for Drivers {
-    async fn list(&self) -> Result<Vec<VmInstance>> {
-        Ok([
-            self.qemu.list_with(Some(&self.events)).await?,
-            self.runner.list().await?,
-        ]
-        .concat())
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.qemu.capabilities()
-    }
-
-    fn default_hardware(&self) -> Hardware {
-        self.qemu.default_hardware()
-    }
-
-    /// Asks each time, because the program can be replaced while the daemon runs.
-    async fn firecracker_snapshot_version(&self) -> Option<(u32, u32)> {
-        let mut command = tokio::process::Command::new(Vmm::Firecracker.program());
-        version(
-            &program::run(command.arg("--snapshot-version"), "", VERSION_WAIT_MAX)
-                .await
-                .ok()?,
-        )
-    }
-
-    async fn lacks(&self, spec: &VmSpec) -> Result<Option<String>> {
-        self.qemu.lacks(spec).await
-    }
-
-    async fn start(&self, spec: &VmSpec, generation: Generation) -> Result {
-        self.qemu.start(spec, generation).await
-    }
-
-    async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result {
-        self.qemu.receive(spec, generation).await
-    }
-
-    async fn start_with(&self, spec: &VmSpec, generation: Generation, devices: &Devices) -> Result {
-        match (devices.vmm, &devices.runner) {
-            (Vmm::Qemu, None) => self.qemu.start_with(spec, generation, devices).await,
-            _ => {
-                self.runner
-                    .start(spec, generation, devices, runner::Start::Boot)
-                    .await
-            }
-        }
-    }
-
-    async fn receive_with(
-        &self,
-        spec: &VmSpec,
-        generation: Generation,
-        devices: &Devices,
-    ) -> Result {
-        match devices.vmm {
-            Vmm::Qemu => self.qemu.receive_with(spec, generation, devices).await,
-            _ => {
-                self.runner
-                    .start(spec, generation, devices, runner::Start::Incoming)
-                    .await
-            }
-        }
-    }
-
-    /// Both drivers keep their console logs in one directory.
-    fn remembered(&self) -> std::collections::BTreeSet<Name> {
-        let runners = super::qemu::folders(&self.runner.layout.machines)
-            .into_iter()
-            .flatten();
-        runners
-            .map(|it| it.0)
-            .chain(self.qemu.remembered())
-            .collect()
-    }
-
-    async fn forget(&self, name: &Name) -> Result {
-        self.runner.remove_exited(name).await?;
-        self.qemu.forget(name).await
-    }
-
-    async fn power_down(&self, vm: &VmInstance) -> Result {
-        route!(self, vm.name, vm.generation, power_down(vm))
-    }
-
-    async fn end(&self, vm: &VmInstance) -> Result {
-        route!(self, vm.name, vm.generation, end(vm))
-    }
-
-    async fn pause(&self, vm: &VmInstance) -> Result {
-        route!(self, vm.name, vm.generation, pause(vm))
-    }
-
-    async fn resume(&self, vm: &VmInstance) -> Result {
-        route!(self, vm.name, vm.generation, resume(vm))
-    }
-
-    async fn activity(&self, vm: &VmInstance) -> Result<Activity> {
-        route!(self, vm.name, vm.generation, activity(vm))
-    }
-
-    async fn send<L: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-        &self,
-        vm: &VmInstance,
-        line: L,
-        downtime_max: Duration,
-    ) -> Result {
-        route!(self, vm.name, vm.generation, send(vm, line, downtime_max))
-    }
-
-    async fn finish_sending(&self, vm: &VmInstance) -> Result {
-        route!(self, vm.name, vm.generation, finish_sending(vm))
-    }
-
-    async fn give_up_sending(&self, vm: &VmInstance) -> Result {
-        self.resume(vm).await
-    }
-
-    async fn recall(&self, vm: &VmInstance, memory: impl AsyncRead + Unpin + Send) -> Result {
-        route!(self, vm.name, vm.generation, recall(vm, memory))
-    }
-
-    async fn connect_agent(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
-        route!(self, name, generation, connect_agent(name, generation))
-    }
-
-    async fn connect_migration(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
-        route!(self, name, generation, connect_migration(name, generation))
-    }
-
-    async fn connect_port(
-        &self,
-        name: &Name,
-        generation: Generation,
-        port: NonZeroU16,
-    ) -> io::Result<Stream> {
-        self.qemu.connect_port(name, generation, port).await
-    }
-
-    async fn forward_port(
-        &self,
-        name: &Name,
-        generation: Generation,
-        port: NonZeroU16,
-    ) -> io::Result<Stream> {
-        self.qemu.forward_port(name, generation, port).await
-    }
-
-    async fn forward_udp_port(
-        &self,
-        name: &Name,
-        generation: Generation,
-        port: NonZeroU16,
-    ) -> io::Result<u16> {
-        self.qemu.forward_udp_port(name, generation, port).await
-    }
-
-    async fn change_disks(&self, vm: &VmInstance, spec: &VmSpec, devices: &Devices) -> Result {
-        self.qemu.change_disks(vm, spec, devices).await
-    }
-
-    async fn connect_console(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
-        self.layout(name, generation)
-            .connect_console(name, generation)
-            .await
-    }
-
-    async fn console_tail(&self, name: &Name, bytes_max: u64) -> Vec<u8> {
-        self.qemu
-            .console_log(name, bytes_max)
-            .await
-            .unwrap_or_default()
-    }
-
-    async fn console_log(&self, name: &Name, bytes_max: u64) -> io::Result<Vec<u8>> {
-        self.qemu.console_log(name, bytes_max).await
-    }
-
-    async fn console_log_from(
-        &self,
-        name: &Name,
-        generation: Generation,
-        offset: Option<u64>,
-    ) -> io::Result<(Vec<u8>, u64)> {
-        self.layout(name, generation)
-            .console_log_from(name, generation, offset)
-            .await
-    }
-
-    fn paging(&self, vm: &VmInstance) -> io::Result<Paging> {
-        match self.runner.has(&vm.name, vm.generation) {
-            true => self.runner.paging(vm),
-            false => self.qemu.paging(vm),
-        }
-    }
-
-    async fn capture(&self, vm: &VmInstance) -> Result<Capture> {
-        route!(self, vm.name, vm.generation, capture(vm))
-    }
-
-    fn guest_failure(&self, vm: &VmInstance) -> Option<String> {
-        self.layout(&vm.name, vm.generation).guest_failure(vm)
-    }
-}
-
-impl Drivers {
-    /// Both drivers keep the console socket and the log in the same way.
-    fn layout(&self, name: &Name, generation: Generation) -> &Qemu {
-        if self.runner.has(name, generation) {
-            &self.runner.layout
-        } else {
-            &self.qemu
-        }
     }
 }
 

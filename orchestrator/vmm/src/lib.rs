@@ -9,6 +9,7 @@
 
 mod boot_failure;
 pub mod clones;
+mod driver;
 pub mod drivers;
 mod log;
 pub mod memory;
@@ -32,6 +33,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::memory::{Capture, Paging};
 
+pub use driver::DriverError;
 pub use qmp::STALL_MAX;
 
 /// A VM process on this node, possibly started by an earlier daemon.
@@ -346,9 +348,9 @@ pub struct Instance {
 pub trait Fencing {
     fn instances(&self) -> Vec<Instance>;
     /// Returns whether the guest was running.
-    async fn pause(&self, instance: &Instance) -> Result<bool, HypervisorError>;
+    async fn pause(&self, instance: &Instance) -> Result<bool, DriverError>;
     /// Resumes a guest that only [`Fencing::pause`] has paused. Returns whether it did.
-    async fn resume(&self, instance: &Instance) -> Result<bool, HypervisorError>;
+    async fn resume(&self, instance: &Instance) -> Result<bool, DriverError>;
 }
 
 #[cfg(test)]

@@ -6,11 +6,13 @@
 pub mod clones;
 mod command_line;
 mod device_state;
+mod driver;
 pub(super) mod events;
 pub mod fencing;
 mod files;
 mod firewall;
 mod hotplug;
+mod launcher;
 mod migration;
 mod pages;
 mod ports;
@@ -23,23 +25,19 @@ use std::time::Duration;
 use blixard_api::client::Stream;
 use blixard_api::model::{Generation, Name, OnPartition, VmSpec};
 use serde_json::json;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
 use super::{
-    Activity, Capabilities, Devices, Hypervisor, HypervisorError, Status, VmInstance, boot_failure,
-    log, process, qmp, sandbox, shares, socket,
+    Capabilities, Devices, DriverError, HypervisorError, Status, VmInstance,
+    boot_failure, log, process, qmp, sandbox, shares, socket,
 };
-use crate::memory::{Capture, Paging};
 pub use blixard_api::config::Accelerator;
 use blixard_api::definition::Hardware;
 pub use command_line::serial;
 pub(super) use command_line::{CLOUD_INIT, nbd_blockdev};
-use command_line::{Machine, StartMode};
+
 pub use sandbox::{GROUP, USERS};
 
-/// How long QEMU may take to quit before it is killed.
-const END_WAIT_MAX: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// Timeout for a status query, which delays the handling of all other VMs.
 const LOOK_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -113,7 +111,7 @@ impl Qemu {
         name: &Name,
         (generation, port): (Generation, NonZeroU16),
     ) -> Result<TcpStream, HypervisorError> {
-        ports::enter(&self.folder(name, generation), port).await
+        Ok(ports::enter(&self.folder(name, generation), port).await?)
     }
 
     pub(super) fn log(&self, name: &Name) -> PathBuf {
@@ -145,7 +143,7 @@ impl Qemu {
     pub(super) async fn list_with(
         &self,
         events: Option<&events::Events>,
-    ) -> Result<Vec<VmInstance>, HypervisorError> {
+    ) -> Result<Vec<VmInstance>, DriverError> {
         let folders = self.folders().map_err(failed(&self.machines))?;
         for (name, ..) in &folders {
             if log::is_full(&self.log(name)) {
@@ -180,12 +178,12 @@ impl Qemu {
         spec: &VmSpec,
         generation: Generation,
         devices: &Devices,
-    ) -> Result<PathBuf, HypervisorError> {
+    ) -> Result<PathBuf, DriverError> {
         let folder = self.folder(&spec.name, generation);
         let leftovers = self.folders().map_err(failed(&self.machines))?;
         for (_, _, path) in leftovers.iter().filter(|(name, ..)| *name == spec.name) {
             if process::of(path).map_err(failed(path))?.is_some() {
-                return Err(HypervisorError(format!(
+                return Err(DriverError::Failed(format!(
                     "VM `{}` already exists",
                     spec.name
                 )));
@@ -204,85 +202,20 @@ impl Qemu {
         }
         Ok(folder)
     }
-
-    async fn begin(
-        &self,
-        spec: &VmSpec,
-        generation: Generation,
-        beginning: StartMode,
-        devices: &Devices,
-    ) -> Result<(), HypervisorError> {
-        let folder = self.prepare(spec, generation, devices)?;
-        let servers = shares::serve(&devices.shares, &folder).await?;
-        if let Some(image) = &devices.image {
-            self.map_image(image, &folder).await?;
-        }
-        self.launch(Machine {
-            spec,
-            devices,
-            beginning,
-            accelerator: self.accelerator,
-            user: sandbox::user(generation),
-            version: self.version,
-            has_vhost_net: self.accelerator == Accelerator::Kvm && has_vhost_net(),
-            folder: &folder,
-            log: &self.log(&spec.name),
-            disks: &self.disks,
-        })
-        .await?;
-        servers.keep_running();
-        std::fs::remove_file(folder.join(super::pages::RAM_FILE)).ok();
-        let held = process::of(&folder).and_then(|pid| {
-            pid.map_or(Ok(()), |pid| {
-                sandbox::hold(pid, &folder, spec.resources(), self.accelerator)
-            })
-        });
-        if let Err(error) = held {
-            tracing::warn!(machine = %spec.name, %error, "cgroups are unavailable, so the VM runs without resource limits");
-        }
-        Ok(())
-    }
-
-    #[expect(clippy::disallowed_methods, reason = "QEMU itself")]
-    async fn launch(&self, machine: Machine<'_>) -> Result<(), HypervisorError> {
-        let mut command = std::process::Command::new(&self.program);
-        // Socket paths are relative, because absolute paths may exceed the kernel's limit.
-        command.current_dir(machine.folder);
-        command.args(machine.arguments());
-        let (program, is_mapped) = (self.program.clone(), machine.devices.image.is_some());
-        // QEMU daemonizes once it is initialized, or exits with an error message.
-        let started = tokio::task::spawn_blocking(move || match is_mapped {
-            true => pages::without_huge_pages(|| command.output()),
-            false => command.output(),
-        })
-        .await;
-        let started = started.map_err(|error| HypervisorError(error.to_string()))?;
-        let said = started.map_err(|error| {
-            HypervisorError(format!(
-                "cannot run `{program}`: {error}; install QEMU on this node"
-            ))
-        })?;
-        match said.status.success() {
-            true => Ok(()),
-            false => Err(HypervisorError(
-                String::from_utf8_lossy(&said.stderr).trim().to_owned(),
-            )),
-        }
-    }
 }
 
-impl Hypervisor for Qemu {
-    async fn list(&self) -> Result<Vec<VmInstance>, HypervisorError> {
-        self.list_with(None).await
+impl Qemu {
+    pub(super) fn native_hardware(&self) -> Hardware {
+        command_line::default_hardware(self.version, self.accelerator)
     }
 
-    fn capabilities(&self) -> Capabilities {
+    pub(super) fn limits(&self) -> Capabilities {
         Capabilities {
             cpus_max: command_line::CPUS_MAX,
         }
     }
 
-    async fn lacks(&self, spec: &VmSpec) -> Result<Option<String>, HypervisorError> {
+    pub(super) async fn missing_file(&self, spec: &VmSpec) -> Result<Option<String>, DriverError> {
         for path in [&spec.kernel, &spec.initrd].into_iter().flatten() {
             if let Some(why) = files::look(path).await? {
                 return Ok(Some(format!("{}: {why}", path.display())));
@@ -291,46 +224,40 @@ impl Hypervisor for Qemu {
         Ok(None)
     }
 
-    async fn start(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
-        self.start_with(spec, generation, &Devices::default()).await
+    pub(super) fn names_with_files(&self) -> std::collections::BTreeSet<Name> {
+        let logs = std::fs::read_dir(&self.logs)
+            .into_iter()
+            .flatten()
+            .flatten();
+        let logs =
+            logs.filter_map(|it| it.file_name().to_str()?.split_once(".log")?.0.parse().ok());
+        self.folders()
+            .into_iter()
+            .flatten()
+            .map(|it| it.0)
+            .chain(logs)
+            .collect()
     }
 
-    async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
-        self.receive_with(spec, generation, &Devices::default())
-            .await
+    pub(super) async fn delete_files(&self, name: &Name) -> Result<(), DriverError> {
+        // Remove the directories of instances that exited on their own.
+        let leftovers = self.folders().map_err(failed(&self.machines))?;
+        for (_, _, path) in leftovers.iter().filter(|(it, ..)| it == name) {
+            if process::of(path).map_err(failed(path))?.is_none() {
+                std::fs::remove_dir_all(path).map_err(failed(path))?;
+            }
+        }
+        sandbox::sweep(&self.machines);
+        let log = self.log(name);
+        log::delete(&log).map_err(failed(&log))
     }
 
-    fn default_hardware(&self) -> Hardware {
-        command_line::default_hardware(self.version, self.accelerator)
+    pub(super) async fn read_log(&self, name: &Name, bytes_max: u64) -> std::io::Result<Vec<u8>> {
+        let (qemu, name) = (self.clone(), name.clone());
+        tokio::task::spawn_blocking(move || qemu.said(&name, bytes_max)).await?
     }
 
-    async fn start_with(
-        &self,
-        spec: &VmSpec,
-        generation: Generation,
-        devices: &Devices,
-    ) -> Result<(), HypervisorError> {
-        self.begin(spec, generation, StartMode::Boot, devices).await
-    }
-
-    async fn receive_with(
-        &self,
-        spec: &VmSpec,
-        generation: Generation,
-        devices: &Devices,
-    ) -> Result<(), HypervisorError> {
-        self.begin(spec, generation, StartMode::Incoming, devices)
-            .await
-    }
-
-    async fn connect_agent(&self, name: &Name, generation: Generation) -> std::io::Result<Stream> {
-        Ok(self.gate_agent(
-            name,
-            socket::connect(&self.folder(name, generation), "agent").await?,
-        ))
-    }
-
-    async fn console_log_from(
+    pub(super) async fn read_log_from(
         &self,
         name: &Name,
         generation: Generation,
@@ -351,127 +278,20 @@ impl Hypervisor for Qemu {
         .await?
     }
 
-    async fn send<L>(
+    pub(super) async fn plug_disks(
         &self,
-        machine: &VmInstance,
-        line: L,
-        downtime_max: Duration,
-    ) -> Result<(), HypervisorError>
-    where
-        L: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        self.send_over(machine, line, downtime_max).await
+        instance: &VmInstance,
+        spec: &VmSpec,
+        devices: &Devices,
+    ) -> Result<(), DriverError> {
+        hotplug::change_disks(&self.folder_of(instance), &self.disks, spec, devices).await
     }
 
-    async fn finish_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
-        self.finish(machine).await
+    pub(super) fn boot_failure(&self, machine: &VmInstance) -> Option<String> {
+        boot_failure::find(&self.folder_of(machine), &self.log(&machine.name))
     }
 
-    async fn recall(
-        &self,
-        machine: &VmInstance,
-        memory: impl AsyncRead + Unpin + Send,
-    ) -> Result<(), HypervisorError> {
-        self.take_memory(machine, memory).await
-    }
-
-    async fn give_up_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
-        self.resume(machine).await
-    }
-
-    async fn power_down(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
-        let folder = self.folder_of(machine);
-        qmp::tell(&folder, "system_powerdown", json!({}))
-            .await
-            .map(drop)
-    }
-
-    async fn end(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
-        let folder = self.folder_of(machine);
-        let quits = qmp::tell(&folder, "quit", json!({}));
-        // Kill an unresponsive QEMU immediately. It may also have exited already.
-        let is_deaf = tokio::time::timeout(LOOK_WAIT_MAX, quits).await.is_err();
-        let began = tokio::time::Instant::now();
-        // Wait for the process: QEMU closes its socket long before it releases its disks.
-        while let Some(pid) = process::of(&folder).map_err(failed(&folder))? {
-            if is_deaf || began.elapsed() > END_WAIT_MAX {
-                process::kill(pid);
-                super::pages::unmap(&folder);
-            }
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
-        std::fs::remove_dir_all(&folder).map_err(failed(&folder))?;
-        sandbox::remove(&folder);
-        Ok(())
-    }
-
-    fn remembered(&self) -> std::collections::BTreeSet<Name> {
-        let logs = std::fs::read_dir(&self.logs)
-            .into_iter()
-            .flatten()
-            .flatten();
-        let logs =
-            logs.filter_map(|it| it.file_name().to_str()?.split_once(".log")?.0.parse().ok());
-        self.folders()
-            .into_iter()
-            .flatten()
-            .map(|it| it.0)
-            .chain(logs)
-            .collect()
-    }
-
-    async fn forget(&self, name: &Name) -> Result<(), HypervisorError> {
-        // Remove the directories of instances that exited on their own.
-        let leftovers = self.folders().map_err(failed(&self.machines))?;
-        for (_, _, path) in leftovers.iter().filter(|(it, ..)| it == name) {
-            if process::of(path).map_err(failed(path))?.is_none() {
-                std::fs::remove_dir_all(path).map_err(failed(path))?;
-            }
-        }
-        sandbox::sweep(&self.machines);
-        let log = self.log(name);
-        log::delete(&log).map_err(failed(&log))
-    }
-
-    async fn pause(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
-        let folder = self.folder_of(machine);
-        fencing::take_over(&folder);
-        qmp::tell(&folder, "stop", json!({})).await.map(drop)
-    }
-
-    async fn connect_console(
-        &self,
-        name: &Name,
-        generation: Generation,
-    ) -> std::io::Result<Stream> {
-        Ok(Box::new(self.console(name, generation).await?))
-    }
-
-    async fn console_log(&self, name: &Name, bytes_max: u64) -> std::io::Result<Vec<u8>> {
-        let (qemu, name) = (self.clone(), name.clone());
-        tokio::task::spawn_blocking(move || qemu.said(&name, bytes_max)).await?
-    }
-
-    async fn connect_port(
-        &self,
-        name: &Name,
-        generation: Generation,
-        port: NonZeroU16,
-    ) -> std::io::Result<Stream> {
-        let stream = self.enter(name, (generation, port)).await;
-        Ok(Box::new(stream.map_err(std::io::Error::other)?))
-    }
-
-    async fn connect_migration(
-        &self,
-        name: &Name,
-        generation: Generation,
-    ) -> std::io::Result<Stream> {
-        let directory = self.folder(name, generation);
-        Ok(Box::new(socket::connect(&directory, "incoming").await?))
-    }
-
-    async fn forward_port(
+    pub(super) async fn open_port(
         &self,
         name: &Name,
         generation: Generation,
@@ -481,7 +301,7 @@ impl Hypervisor for Qemu {
         Ok(Box::new(stream.map_err(std::io::Error::other)?))
     }
 
-    async fn forward_udp_port(
+    pub(super) async fn open_udp_port(
         &self,
         name: &Name,
         generation: Generation,
@@ -490,62 +310,6 @@ impl Hypervisor for Qemu {
         ports::forward_udp(&self.folder(name, generation), port)
             .await
             .map_err(std::io::Error::other)
-    }
-
-    async fn change_disks(
-        &self,
-        instance: &VmInstance,
-        spec: &VmSpec,
-        devices: &Devices,
-    ) -> Result<(), HypervisorError> {
-        hotplug::change_disks(&self.folder_of(instance), &self.disks, spec, devices).await
-    }
-
-    fn paging(&self, instance: &VmInstance) -> std::io::Result<Paging> {
-        self.find_paging(instance)
-    }
-
-    async fn capture(&self, instance: &VmInstance) -> Result<Capture, HypervisorError> {
-        self.capture_pages(instance).await
-    }
-
-    fn guest_failure(&self, machine: &VmInstance) -> Option<String> {
-        boot_failure::find(&self.folder_of(machine), &self.log(&machine.name))
-    }
-
-    async fn activity(&self, machine: &VmInstance) -> Result<Activity, HypervisorError> {
-        let folder = self.folder_of(machine);
-        let status = qmp::tell(&folder, "query-status", json!({})).await?;
-        if status["status"] != "running" {
-            return Err(HypervisorError("the VM is not running".to_owned()));
-        }
-        let said = qmp::tell(&folder, "query-blockstats", json!({})).await?;
-        let disks = said.as_array().into_iter().flatten();
-        let written = disks.filter_map(|disk| disk["stats"]["wr_bytes"].as_u64());
-        let gone = || HypervisorError("QEMU has exited".to_owned());
-        Ok(Activity {
-            busy: process::of(&folder)
-                .map_err(failed(&folder))?
-                .and_then(process::busy)
-                .ok_or_else(gone)?,
-            written_bytes: written.sum(),
-            connections: ports::connections(&folder).await?,
-            is_kept_awake: is_kept_awake(&folder).await?,
-        })
-    }
-
-    async fn resume(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
-        let folder = self.folder_of(machine);
-        fencing::take_over(&folder);
-        // An abandoned migration may have paused the VM.
-        qmp::tell(&folder, "migrate_cancel", json!({})).await?;
-        // A guest can enter ACPI S3 even though it is disabled. The command fails harmlessly if the guest is awake.
-        qmp::tell(&folder, "system_wakeup", json!({})).await.ok();
-        qmp::tell(&folder, "cont", json!({})).await?;
-        // Bridges learn the guest's location from this. It may have been suspended on another node.
-        let schedule = json!({"initial": 50, "max": 550, "rounds": 5, "step": 100});
-        qmp::tell(&folder, "announce-self", schedule).await.ok();
-        Ok(())
     }
 }
 
@@ -566,14 +330,6 @@ async fn status(folder: &Path) -> Option<Status> {
         Some("internal-error") => Status::Broken,
         _ => Status::Paused,
     })
-}
-
-/// Whether a guest process has the keep-awake port open.
-async fn is_kept_awake(folder: &Path) -> Result<bool, HypervisorError> {
-    let said = qmp::tell(folder, "query-chardev", json!({})).await?;
-    let mut ports = said.as_array().into_iter().flatten();
-    let port = ports.find(|it| it["label"] == command_line::AWAKE);
-    Ok(port.is_some_and(|it| it["frontend-open"] == true))
 }
 
 pub(super) fn folders(machines: &Path) -> std::io::Result<Vec<(Name, Generation, PathBuf)>> {
@@ -604,15 +360,6 @@ pub fn version(program: &str) -> (u32, u32) {
     command_line::version(&said.unwrap_or_default()).unwrap_or_default()
 }
 
-/// Opening the device also loads its kernel module.
-fn has_vhost_net() -> bool {
-    std::fs::File::options()
-        .read(true)
-        .write(true)
-        .open("/dev/vhost-net")
-        .is_ok()
-}
-
-fn failed(path: &Path) -> impl Fn(std::io::Error) -> HypervisorError {
-    move |error| HypervisorError(format!("{}: {error}", path.display()))
+fn failed(path: &Path) -> impl Fn(std::io::Error) -> DriverError {
+    move |error| DriverError::Failed(format!("{}: {error}", path.display()))
 }

@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
 use super::socket;
-use crate::HypervisorError;
+use crate::DriverError;
 
 /// QEMU answers at once, unless it hangs.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -23,12 +23,12 @@ pub(super) async fn tell(
     folder: &Path,
     command: &str,
     arguments: Value,
-) -> Result<Value, HypervisorError> {
+) -> Result<Value, DriverError> {
     exchange(folder, "qmp", None, command, arguments).await
 }
 
 /// Sends a command over the guard's own monitor socket.
-pub(super) async fn as_guard(folder: &Path, command: &str) -> Result<Value, HypervisorError> {
+pub(super) async fn as_guard(folder: &Path, command: &str) -> Result<Value, DriverError> {
     exchange(folder, "guard", None, command, json!({})).await
 }
 
@@ -38,7 +38,7 @@ pub(super) async fn tell_with(
     given: Given<'_>,
     command: &str,
     arguments: Value,
-) -> Result<Value, HypervisorError> {
+) -> Result<Value, DriverError> {
     exchange(folder, "qmp", given, command, arguments).await
 }
 
@@ -48,7 +48,7 @@ pub(super) async fn with_file(
     file: BorrowedFd<'_>,
     command: &str,
     arguments: impl FnOnce(String) -> Value,
-) -> Result<Value, HypervisorError> {
+) -> Result<Value, DriverError> {
     let exchange = async {
         let mut lines = BufReader::new(connect(directory, "qmp").await?);
         say(&mut lines, "qmp_capabilities", json!({})).await?;
@@ -62,7 +62,7 @@ pub(super) async fn with_file(
     let response = tokio::time::timeout(STALL_MAX, exchange).await;
     response
         .unwrap_or_else(|late| Err(late.into()))
-        .map_err(|error| HypervisorError(format!("{command}: {error}")))
+        .map_err(|error| DriverError::Failed(format!("{command}: {error}")))
 }
 
 /// Sends one command over a connection that has not been used yet.
@@ -80,7 +80,7 @@ async fn exchange(
     given: Given<'_>,
     command: &str,
     arguments: Value,
-) -> Result<Value, HypervisorError> {
+) -> Result<Value, DriverError> {
     let is_patient = way == "qmp"
         && (matches!(
             command,
@@ -106,9 +106,8 @@ async fn exchange(
         exchange,
     )
     .await;
-    let said =
-        said.map_err(|_late| HypervisorError(format!("{command}: QEMU is not responding")))?;
-    said.map_err(|error| HypervisorError(format!("{command}: {error}")))
+    let said = said.map_err(|_late| DriverError::Unresponsive(command.to_owned()))?;
+    said.map_err(|error| DriverError::Failed(format!("{command}: {error}")))
 }
 
 /// Waits for as long as the socket's backlog is full. The caller sets a timeout.

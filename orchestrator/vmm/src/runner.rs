@@ -32,17 +32,15 @@ use tokio::io::AsyncRead;
 use tokio::process::Command;
 
 use super::qemu::{self, Qemu};
-use super::{Activity, Devices, HypervisorError, VmInstance, log, pages, process, sandbox};
+use super::{Activity, Devices, DriverError, VmInstance, log, pages, process, sandbox};
+use crate::driver::{Driver, Result, StartMode};
 use crate::memory::{Capture, Paging};
-pub(super) use command_line::Start;
 use instance::Marker;
 pub(super) use instance::Supervised;
 
 /// In the data directory. It holds one subdirectory per instance.
 pub(super) const DIRECTORY: &str = "runners";
 const GC_ROOT_WAIT_MAX: Duration = Duration::from_secs(600);
-
-type Result<T = ()> = std::result::Result<T, HypervisorError>;
 
 #[derive(Clone, Debug)]
 pub(super) struct Runner {
@@ -89,12 +87,41 @@ impl Runner {
         Ok(found)
     }
 
-    pub(super) async fn start(
+    pub(super) async fn remove_exited(&self, name: &Name) -> Result {
+        for (_, generation, directory) in qemu::folders(&self.layout.machines)?
+            .into_iter()
+            .filter(|it| it.0 == *name)
+        {
+            if process::of(&directory)?.is_none() {
+                self.kill(&VmInstance {
+                    name: name.clone(),
+                    generation,
+                    status: super::Status::Off,
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn open(&self, vm: &VmInstance) -> io::Result<Supervised> {
+        Supervised::open(self.layout.folder(&vm.name, vm.generation))
+    }
+
+    fn migrations(&self) -> MutexGuard<'_, BTreeMap<Generation, cloud_hypervisor::Switchover>> {
+        self.migrations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Driver for Runner {
+    async fn start(
         &self,
         spec: &VmSpec,
         generation: Generation,
         devices: &Devices,
-        start: Start,
+        start: StartMode,
     ) -> Result {
         self.remove_exited(&spec.name).await?;
         let directory = self.layout.prepare(spec, generation, devices)?;
@@ -132,35 +159,7 @@ impl Runner {
         Ok(())
     }
 
-    pub(super) async fn remove_exited(&self, name: &Name) -> Result {
-        for (_, generation, directory) in qemu::folders(&self.layout.machines)?
-            .into_iter()
-            .filter(|it| it.0 == *name)
-        {
-            if process::of(&directory)?.is_none() {
-                self.end(&VmInstance {
-                    name: name.clone(),
-                    generation,
-                    status: super::Status::Off,
-                })
-                .await?;
-            }
-        }
-        Ok(())
-    }
-
-    pub(super) async fn end(&self, vm: &VmInstance) -> Result {
-        match self.open(vm) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            opened => opened?.kill().await?,
-        }
-        self.migrations().remove(&vm.generation);
-        std::fs::remove_dir_all(self.layout.folder(&vm.name, vm.generation))?;
-        sandbox::sweep(&self.layout.machines);
-        Ok(())
-    }
-
-    pub(super) async fn power_down(&self, vm: &VmInstance) -> Result {
+    async fn power_down(&self, vm: &VmInstance) -> Result {
         // A guest that cannot be told is killed after its `stop_wait_s`, like one that ignores the power button.
         if let Err(error) = self.open(vm)?.request_shutdown().await {
             tracing::debug!(vm = %vm.name, %error, "cannot ask the guest to shut down");
@@ -168,16 +167,27 @@ impl Runner {
         Ok(())
     }
 
-    pub(super) async fn pause(&self, vm: &VmInstance) -> Result {
+    async fn kill(&self, vm: &VmInstance) -> Result {
+        match self.open(vm) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            opened => opened?.kill().await?,
+        }
+        self.migrations().remove(&vm.generation);
+        std::fs::remove_dir_all(self.layout.folder(&vm.name, vm.generation))?;
+        sandbox::remove(&self.layout.folder(&vm.name, vm.generation));
+        Ok(())
+    }
+
+    async fn pause(&self, vm: &VmInstance) -> Result {
         Ok(self.open(vm)?.pause().await?)
     }
 
-    pub(super) async fn resume(&self, vm: &VmInstance) -> Result {
+    async fn resume(&self, vm: &VmInstance) -> Result {
         self.migrations().remove(&vm.generation);
         Ok(self.open(vm)?.resume().await?)
     }
 
-    pub(super) async fn activity(&self, vm: &VmInstance) -> Result<Activity> {
+    async fn activity(&self, vm: &VmInstance) -> Result<Activity> {
         let vm = self.open(vm)?;
         tokio::task::spawn_blocking(move || Ok(vm.activity()?))
             .await
@@ -185,7 +195,7 @@ impl Runner {
     }
 
     /// A paused VM is being suspended, and a running one migrated.
-    pub(super) async fn send(
+    async fn send(
         &self,
         vm: &VmInstance,
         line: impl ReadWrite + 'static,
@@ -198,7 +208,7 @@ impl Runner {
             let switchover = cloud_hypervisor::send(&source, Box::new(line), downtime_max).await?;
             self.migrations().insert(vm.generation, switchover);
         } else {
-            return Err(HypervisorError(format!(
+            return Err(DriverError::Unsupported(format!(
                 "{} cannot migrate live",
                 source.launch.vmm
             )));
@@ -207,44 +217,32 @@ impl Runner {
         Ok(source.request(supervisor::FLUSH).await?)
     }
 
-    pub(super) fn paging(&self, vm: &VmInstance) -> io::Result<Paging> {
-        match self.open(vm)?.launch.vmm {
-            Vmm::Firecracker => self.layout.find_paging(vm),
-            _ => Ok(Paging::Stream("only QEMU and Firecracker save by pages")),
-        }
-    }
-
-    pub(super) async fn capture(&self, vm: &VmInstance) -> Result<Capture> {
-        let source = self.open(vm)?;
-        let capture = snapshot::capture(&source, &self.layout).await?;
-        source.request(supervisor::FLUSH).await?;
-        Ok(capture)
-    }
-
-    pub(super) async fn finish_sending(&self, vm: &VmInstance) -> Result {
+    async fn finish_sending(&self, vm: &VmInstance) -> Result {
         let Some(switchover) = self.migrations().remove(&vm.generation) else {
             return Ok(());
         };
         Ok(switchover.finish().await?)
     }
 
-    pub(super) async fn recall(&self, vm: &VmInstance, memory: impl AsyncRead + Unpin) -> Result {
+    async fn load(&self, vm: &VmInstance, memory: impl AsyncRead + Unpin + Send) -> Result {
         Ok(snapshot::load(&self.open(vm)?, memory).await?)
     }
 
-    pub(super) async fn connect_migration(
-        &self,
-        name: &Name,
-        generation: Generation,
-    ) -> io::Result<Stream> {
-        cloud_hypervisor::receive(Supervised::open(self.layout.folder(name, generation))?).await
+    fn paging(&self, vm: &VmInstance) -> io::Result<Paging> {
+        match self.open(vm)?.launch.vmm {
+            Vmm::Firecracker => self.layout.find_paging(vm),
+            _ => Ok(Paging::Stream("only QEMU and Firecracker save by pages")),
+        }
     }
 
-    pub(super) async fn connect_agent(
-        &self,
-        name: &Name,
-        generation: Generation,
-    ) -> io::Result<Stream> {
+    async fn capture(&self, vm: &VmInstance) -> Result<Capture> {
+        let source = self.open(vm)?;
+        let capture = snapshot::capture(&source, &self.layout).await?;
+        source.request(supervisor::FLUSH).await?;
+        Ok(capture)
+    }
+
+    async fn connect_agent(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
         Ok(Box::new(
             Supervised::open(self.layout.folder(name, generation))?
                 .connect_agent()
@@ -252,13 +250,7 @@ impl Runner {
         ))
     }
 
-    fn open(&self, vm: &VmInstance) -> io::Result<Supervised> {
-        Supervised::open(self.layout.folder(&vm.name, vm.generation))
-    }
-
-    fn migrations(&self) -> MutexGuard<'_, BTreeMap<Generation, cloud_hypervisor::Switchover>> {
-        self.migrations
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    async fn connect_migration(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
+        cloud_hypervisor::receive(Supervised::open(self.layout.folder(name, generation))?).await
     }
 }

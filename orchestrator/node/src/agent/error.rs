@@ -2,7 +2,7 @@
 
 use blixard_api::client::ClientError;
 use orchestrator_cluster::raft::AskError;
-use orchestrator_state::Refused;
+use orchestrator_state::{Refused, ResourceError};
 use orchestrator_vmm::HypervisorError;
 
 use crate::storage::DiskError;
@@ -58,6 +58,11 @@ impl StepError {
         match self {
             Self::Disk(error) => !error.is_final,
             Self::Storage(ClientError::Refused { status, .. }) => status.is_server_error(),
+            Self::Cluster(AskError::Refused(Refused::Resource(error)))
+                if matches!(error, ResourceError::Locked(_)) =>
+            {
+                true
+            }
             Self::Storage(_) | Self::Cluster(AskError::Unavailable(_)) | Self::Unavailable(_) => {
                 true
             }

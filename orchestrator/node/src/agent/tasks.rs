@@ -14,6 +14,8 @@ use blixard_api::model::{Generation, Name};
 use orchestrator_state::{Done, OperationKind, Refused, Vm, VolumeOutcome, Wanted};
 use orchestrator_vmm::{Hypervisor, Status, VmInstance};
 
+use tokio::time::{Instant, sleep, timeout};
+
 use super::hotplug::Hotplug;
 use super::{Agent, Ended, StepError, Work};
 use crate::operations::{Outcome, Recorder, Request, Task};
@@ -28,6 +30,8 @@ const TASKS_MAX: usize = 64;
 const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(30);
 /// A task that waits for the store delays a stop, suspend or failover of its VM for at most this long.
 const GRACE: Duration = Duration::from_secs(10);
+/// A task on a running VM is cancelled once the store has been unreachable for this long.
+const OUTAGE_MAX: Duration = Duration::from_secs(45);
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// Starts the queued tasks whose VM is idle and `is_due`.
@@ -35,7 +39,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         if self.operations.0.borrow().queue.is_empty() {
             return;
         }
-        let unclean: BTreeSet<Name> = self.cluster.known().look(|state| {
+        let mut unclean: BTreeSet<Name> = self.cluster.known().look(|state| {
             let exclusive = state
                 .operations
                 .values()
@@ -44,14 +48,20 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         });
         self.operations.0.send_if_modified(|inbox| {
             let was_full = inbox.is_full();
+            unclean.extend(
+                inbox
+                    .failed
+                    .values()
+                    .filter(|it| it.is_exclusive())
+                    .map(|it| it.subject().clone()),
+            );
             for request in std::mem::take(&mut inbox.queue) {
-                let must_wait =
+                let is_unclean =
                     unclean.contains(&request.vm) && request.queued_at.elapsed() < CLEANUP_WAIT_MAX;
-                if work.tasks >= TASKS_MAX
-                    || must_wait
-                    || !is_due(&request.vm)
-                    || work.busy.contains(&request.vm)
-                {
+                // A backup may hold the VM's lock, for which its recovery and its start would wait.
+                let must_wait = (work.tasks >= TASKS_MAX || is_unclean)
+                    && !matches!(request.task, Task::SnapshotForBackup { .. });
+                if must_wait || !is_due(&request.vm) || work.busy.contains(&request.vm) {
                     inbox.queue.push_back(request);
                 } else if !request.reply.is_closed() {
                     work.tasks += 1;
@@ -144,17 +154,33 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         vm: &Vm,
         work: impl Future<Output = Result<T, StepError>>,
     ) -> Result<T, StepError> {
+        let work = Box::pin(work);
+        if vm.placement.is_none() {
+            return work.await;
+        }
         let is_needed = async {
-            if vm.placement.is_none() {
-                std::future::pending::<()>().await;
+            let (known, mut changes) = (self.cluster.known(), self.cluster.known().changes());
+            let goal = |it: &Vm| (it.wanted, it.placement, it.moving, it.at_once);
+            while known.look(|state| state.vms.get(&vm.spec.name).map(goal)) == Some(goal(vm))
+                && changes.changed().await.is_ok()
+            {}
+            sleep(GRACE).await;
+        };
+        // Meanwhile the VM may have crashed, or the guard may have paused it.
+        let is_store_down = async {
+            let mut reached = Instant::now();
+            while reached.elapsed() < OUTAGE_MAX {
+                sleep(GRACE).await;
+                if let Ok(Ok(())) = timeout(GRACE, self.disks.check_store()).await {
+                    reached = Instant::now();
+                }
             }
-            self.wanted_otherwise(vm).await;
-            tokio::time::sleep(GRACE).await;
         };
         tokio::select! {
             biased;
-            outcome = Box::pin(work) => outcome,
+            outcome = work => outcome,
             () = is_needed => Err(changing(&vm.spec.name)),
+            () = is_store_down => Err(StepError::Unavailable("the store is unreachable; try again when it is back".to_owned())),
         }
     }
 

@@ -7,7 +7,7 @@ use blixard_api::model::Name;
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
-use orchestrator_state::Vm;
+use orchestrator_state::{OperationKind, Vm};
 use orchestrator_vmm::{Hypervisor, VmInstance};
 use tokio::time::{Instant, sleep};
 
@@ -86,8 +86,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         );
         let (mut work, mut seen) = (Work::default(), Observations::default());
         loop {
-            // A recovery comes before its VM's steps, which must not see a half-done change. A task comes after them.
-            self.start_recoveries(&mut work);
+            // A step must not see a half-done disk change. Otherwise steps come first, such as the one that resumes a guest
+            // after an interrupted snapshot.
+            self.start_recoveries(&mut work, |it| {
+                matches!(it, OperationKind::ChangeDisk { .. })
+            });
             self.start_tasks(&mut work, |vm| !seen.vms.contains_key(vm));
             if runs_vms {
                 match work.beside(self.hypervisor.list()).await {
@@ -97,6 +100,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     }
                 }
             }
+            self.start_recoveries(&mut work, |_| true);
             self.start_tasks(&mut work, |_| true);
             let vms = seen.vms.len();
             if vms >= VMS_PER_MS_OF_PAUSE {
@@ -195,5 +199,24 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_step_goes_on_while_something_waits_for_it() {
+        let (talk, listens) = tokio::sync::oneshot::channel();
+        let mut steps = Work::default();
+        let step = async move {
+            tokio::task::yield_now().await;
+            talk.send(()).expect("somebody listens");
+            Ended::Step("web".parse().expect("a name"), Step::End, Ok(()))
+        };
+        steps.running.push(Box::pin(step));
+        let heard = tokio::time::timeout(Duration::from_secs(60), steps.beside(listens));
+        assert!(heard.await.is_ok(), "both wait for each other");
     }
 }

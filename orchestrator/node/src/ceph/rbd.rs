@@ -12,6 +12,8 @@ use crate::storage::ExistingDisk;
 use orchestrator_runtime::program;
 use orchestrator_runtime::program::tolerate;
 
+/// A key of the image's metadata.
+const FORKED_BY: &str = "blixard.forked_by";
 /// A client that stays frozen for longer than this could write again.
 const BLOCKLIST_S: u32 = 365 * 24 * 60 * 60;
 const ANCESTORS_MAX: usize = 16;
@@ -52,6 +54,24 @@ impl Ceph {
             .json(&format!("rbd diff --whole-object {image}"))
             .await
             .is_ok_and(|extents| extents == json!([]))
+    }
+
+    /// The ID of the request that forked the image.
+    pub(super) async fn forked_by(&self, image: &Image) -> io::Result<Option<String>> {
+        let metadata = tolerate(
+            &[ABSENT],
+            self.run(&format!("rbd image-meta get {image} {FORKED_BY}"))
+                .await,
+        )?;
+        Ok(metadata.map(|it| it.trim().to_owned()))
+    }
+
+    pub(super) async fn set_forked_by(&self, image: &Image, request_id: &str) -> io::Result<()> {
+        self.run(&format!(
+            "rbd image-meta set {image} {FORKED_BY} {request_id}"
+        ))
+        .await
+        .map(drop)
     }
 
     pub(super) async fn create_image(&self, image: &Image, size_gb: f64) -> io::Result<()> {

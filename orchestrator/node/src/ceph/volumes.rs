@@ -438,10 +438,28 @@ impl Storage for Volumes {
         backing: &Backing,
         request_id: &str,
     ) -> Result<(), ClientError> {
-        match self.locate_in(&disk.name, backing).await.map_err(refused)? {
+        match self
+            .locate_in(&disk.name, backing)
+            .await
+            .map_err(unavailable)?
+        {
             Location::GlideFs => self.fork_disk(disk, request_id).await,
             Location::Rbd(ceph, image) => {
-                self.make_image(&ceph, &image, disk).await.map_err(refused)
+                if ceph
+                    .forked_by(&image)
+                    .await
+                    .map_err(unavailable)?
+                    .as_deref()
+                    == Some(request_id)
+                {
+                    return Ok(());
+                }
+                self.make_image(&ceph, &image, disk)
+                    .await
+                    .map_err(refused)?;
+                ceph.set_forked_by(&image, request_id)
+                    .await
+                    .map_err(unavailable)
             }
             Location::CephFs(_) => Err(refused(
                 "a cephfs volume cannot be cloned; copy files from its .snap directory in a VM",
@@ -572,6 +590,13 @@ fn failed(disk: &Name) -> impl Fn(io::Error) -> DiskError {
         disk: disk.clone(),
         why: error.to_string(),
         is_final: false,
+    }
+}
+
+fn unavailable(why: impl std::fmt::Display) -> ClientError {
+    ClientError::Refused {
+        status: hyper::StatusCode::SERVICE_UNAVAILABLE,
+        message: why.to_string(),
     }
 }
 

@@ -295,7 +295,11 @@ impl Node {
                         .known()
                         .look(|state| state.check_snapshot_unreserved(name, snapshot))?;
                     self.make_room_for_backup(name, snapshot).await?;
-                    Ok(self.disks.take_snapshot(name, snapshot).await?)
+                    self.disks.take_snapshot(name, snapshot).await?;
+                    // A VM snapshot with this name may have begun meanwhile, and its cleanup would delete this one.
+                    Ok(self
+                        .read(|state| state.check_snapshot_unreserved(name, snapshot))
+                        .await??)
                 }
                 SnapshotAction::Delete(snapshot) => {
                     Ok(self.snapshots().remove(name, snapshot).await?)

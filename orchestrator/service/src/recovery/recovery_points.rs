@@ -34,6 +34,7 @@ impl Node {
         Ok(all)
     }
 
+    #[expect(clippy::too_many_lines, reason = "the steps of one operation")]
     pub async fn restore_point(
         &self,
         caller: &Caller,
@@ -101,7 +102,15 @@ impl Node {
         if outcome.is_err() {
             recorder.undo().await;
         }
-        futures_util::future::join_all(snapshots.into_iter().map(Recorder::undo)).await;
+        for (volume, name, mut recorder) in snapshots {
+            if self
+                .volume_snapshots(&volume, &SnapshotAction::Delete(name), &Options::default())
+                .await
+                .is_ok()
+            {
+                recorder.finish(None, Vec::new()).await.ok();
+            }
+        }
         outcome.map(|_| restored)
     }
 
@@ -110,7 +119,7 @@ impl Node {
     async fn sources_of(
         &self,
         forks: &[(DiskSpec, Backing)],
-    ) -> Result<(Vec<ForkedVolume>, Vec<Recorder>)> {
+    ) -> Result<(Vec<ForkedVolume>, Vec<(Name, String, Recorder)>)> {
         let (mut volumes, mut recorders) = (Vec::new(), Vec::new());
         for (disk, backing) in forks {
             let mut volume = ForkedVolume::new(disk, backing.clone());
@@ -138,9 +147,13 @@ impl Node {
                     })
                     .await?;
                 volume.from = format!("{source}@{name}");
-                self.volume_snapshots(&source, &SnapshotAction::Create(name), &Options::default())
-                    .await?;
-                recorders.push(recorder);
+                self.volume_snapshots(
+                    &source,
+                    &SnapshotAction::Create(name.clone()),
+                    &Options::default(),
+                )
+                .await?;
+                recorders.push((source, name, recorder));
             }
             volumes.push(volume);
         }

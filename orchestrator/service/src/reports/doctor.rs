@@ -84,6 +84,9 @@ impl Node {
             let disks = state.vms.values().flat_map(|vm| crate::views::warnings(state, vm).map(|it| format!("VM `{}`: {it}", vm.spec.name)));
             let disks = Vec::from_iter(disks.take(NAMED_MAX)).join(". ");
             report.check("disks", disks.is_empty(), Severity::Warning, disks);
+            let aborted = state.operations.values().filter(|it| it.is_aborted).take(NAMED_MAX);
+            let aborted = Vec::from_iter(aborted.map(|it| format!("the {} of `{}`", it.kind.verb(), it.kind.subject()))).join(", ");
+            report.check("operations", aborted.is_empty(), Severity::Warning, format!("still cleaning up after {aborted}; check the store, and see blixardd's log"));
             check_hardware(state, &mut report);
         });
         [report.all, nodes].concat()

@@ -64,7 +64,8 @@ impl Node {
                 .map(|()| id)
         });
         let forks = join_all(forks).await;
-        recorder.undo().await;
+        self.delete_temporary_snapshot(source, snapshot, recorder)
+            .await;
         Ok(forks)
     }
 
@@ -100,7 +101,8 @@ impl Node {
             Role::Template(Box::new(template)),
         )?;
         let forked = self.fork_into(offshoot, &Options::default()).await;
-        recorder.undo().await;
+        self.delete_temporary_snapshot(source, snapshot, recorder)
+            .await;
         forked.map(|()| reference)
     }
 
@@ -184,6 +186,17 @@ impl Node {
             }
         };
         Ok((taken.name, recorder))
+    }
+
+    /// After a failure, the agent retries.
+    async fn delete_temporary_snapshot(&self, vm: &Vm, snapshot: &str, mut recorder: Recorder) {
+        if self
+            .delete_vm_snapshot(&uncounted(), &vm.spec.name, snapshot, &Options::default())
+            .await
+            .is_ok()
+        {
+            recorder.finish(None, Vec::new()).await.ok();
+        }
     }
 }
 

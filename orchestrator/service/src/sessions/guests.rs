@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::{ApiError, Endpoint, Node, Result};
 use orchestrator_node::guest::{Link, as_root};
-use orchestrator_node::storage::Storage;
+
 use orchestrator_state::{Phase, Vm, VmChange, Wanted};
 use orchestrator_vmm::Hypervisor;
 

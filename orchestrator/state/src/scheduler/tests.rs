@@ -47,7 +47,7 @@ fn settle(state: &mut State, warmth: &Warmth) {
         let commands = next_commands(state, warmth, &mut None);
         match commands.first() {
             None => return,
-            Some(Command::Place { vm, node }) => assert_eq!(
+            Some(crate::Change::Vm(crate::VmChange::Place { vm, node })) => assert_eq!(
                 plan_with(state, warmth, &state.vms[vm])
                     .chosen()
                     .map(|it| it.node),

@@ -159,7 +159,11 @@ fn a_vm_of_schema_8_goes_only_to_a_node_with_its_platform() {
         state
     );
     assert_eq!(
-        Command::define(vm(&state, "web").definition(), Define::Create).schema(),
+        Change::from(VmChange::define(
+            vm(&state, "web").definition(),
+            Define::Create
+        ))
+        .schema(),
         8
     );
     assert_eq!(

@@ -53,8 +53,8 @@ fn roll(state: &mut State, seed: u64, memory_mb: u64, now_ms: &mut u64) -> Deplo
         pending.extend(
             state
                 .rollout_commands(*now_ms)
-                .iter()
-                .chain(&missing(state))
+                .into_iter()
+                .chain(missing(state).into_iter().map(Change::from))
                 .map(|it| json!(it)),
         );
         pending.extend(state.vms.values().filter_map(|vm| {
@@ -192,7 +192,11 @@ fn replicas_spread_over_the_nodes() {
     drive(&mut state, "large", "running", "running");
     apply(&mut state, json!({"deployment": {"put": {"name": "web", "replicas": 3, "template": {"disks": [{"name": "web"}], "health": {"port": 80}}}}})).unwrap();
     for _ in 0..4 {
-        for command in [missing(&state), state.rollout_commands(7)].concat() {
+        for command in missing(&state)
+            .into_iter()
+            .map(Change::from)
+            .chain(state.rollout_commands(7))
+        {
             apply(&mut state, json!(command)).unwrap();
         }
     }

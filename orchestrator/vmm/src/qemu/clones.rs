@@ -15,8 +15,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
-use super::command_line::{escaped, machine, run_as};
-use super::{Accelerator, Qemu, log, pages, process, qmp, sandbox};
+use super::command_line::{escaped, machine};
+use super::launcher::Launcher;
+use super::{Accelerator, Qemu, log, process, qmp, sandbox};
 
 const FORMAT: u32 = 1;
 /// The first QEMU that can add a disk before it has built the machine.
@@ -169,20 +170,13 @@ impl Cloner {
         size: Resources,
         arguments: &[&str],
     ) -> io::Result<(MicroVm, UnixStream)> {
-        let Qemu {
-            program,
-            version,
-            accelerator,
-            machines,
-            ..
-        } = self.qemu.clone();
-        let directory = tempfile::TempDir::with_prefix_in("function-", machines)?;
+        let directory = tempfile::TempDir::with_prefix_in("function-", &self.qemu.machines)?;
         let (monitor, agent) = (UnixStream::pair()?, UnixStream::pair()?);
 
         let mut random = [0; 8];
         aws_lc_rs::rand::fill(&mut random).map_err(io::Error::other)?;
         let user = sandbox::user(Generation(u64::from_le_bytes(random)));
-        let run_as = user.map(|it| run_as(version, it));
+
         let memory = memory.map(|(snapshot, share)| {
             format!(
                 "memory-backend-file,id=ram,size={}M,share={share},mem-path={}",
@@ -190,40 +184,34 @@ impl Cloner {
                 escaped(&snapshot.join("memory"))
             )
         });
-        let mut command = tokio::process::Command::new(&program);
-        let runtime = tokio::runtime::Handle::current();
-        command
-            .current_dir(&directory)
-            .args(hardware(&self.qemu, size).split_whitespace())
-            .args(arguments)
-            .args(run_as.iter().flat_map(|(option, value)| [*option, value]))
-            .args(memory.as_deref().map_or(vec!["-preconfig"], |it| {
-                vec!["-machine", "memory-backend=ram", "-object", it]
-            }))
-            .arg("-pidfile")
-            .arg(directory.path().join(process::FILE))
-            .stdin(OwnedFd::from(monitor.1.into_std()?))
-            .stdout(OwnedFd::from(agent.1.into_std()?))
-            .stderr(File::create(directory.path().join("errors"))?)
-            .kill_on_drop(true);
-        let child = pages::without_huge_pages(|| {
-            let _context = runtime.enter();
-            command.spawn()
-        })
-        .map_err(|error| {
-            io::Error::other(format!(
-                "cannot run `{program}`: {error}; install QEMU on this node"
-            ))
+        let launcher = Launcher {
+            qemu: self.qemu.clone(),
+            directory: directory.path().to_owned(),
+            user,
+            size,
+        };
+        let (stdin, stdout) = (
+            OwnedFd::from(monitor.1.into_std()?),
+            OwnedFd::from(agent.1.into_std()?),
+        );
+        let stderr = File::create(directory.path().join("errors"))?;
+        let child = launcher.spawn(|command| {
+            command
+                .args(hardware(&self.qemu, size).split_whitespace())
+                .args(arguments)
+                .args(memory.as_deref().map_or(vec!["-preconfig"], |it| {
+                    vec!["-machine", "memory-backend=ram", "-object", it]
+                }))
+                .stdin(stdin)
+                .stdout(stdout)
+                .stderr(stderr);
         })?;
         let pid = child
             .id()
             .map(u32::cast_signed)
             .and_then(rustix::process::Pid::from_raw);
-        let path = directory.path().to_owned();
         // Joining a cgroup takes milliseconds, so it overlaps QEMU's start.
-        let confining = tokio::task::spawn_blocking(move || {
-            sandbox::hold(pid?, &path, size, accelerator).err()
-        });
+        let confining = tokio::task::spawn_blocking(move || launcher.confine(pid?).err());
         let mut vm = MicroVm {
             _child: child,
             monitor: BufReader::new(monitor.0),
@@ -367,7 +355,7 @@ fn hardware(qemu: &Qemu, Resources { cpus, memory_mb }: Resources) -> String {
     };
     let (machine, port) = (machine(qemu.version), blixard_guest::protocol::PORT);
     format!(
-        "-nodefaults -no-user-config -display none -no-reboot -sandbox on,obsolete=deny,spawn=deny,resourcecontrol=deny
+        "-no-reboot
         -machine {machine},sata=off,smbus=off,smm=off,vmport=off
         -accel {accel} -cpu {cpu} -smp {cpus} -m {memory_mb}
         -chardev socket,id=monitor,fd=0 -qmp chardev:monitor -serial chardev:console

@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::hotplug::{BRIDGE, Disk, IO_THREAD};
 use super::pages::RAM_BLOCK;
-use super::{process, sandbox};
+
+use crate::driver::StartMode;
 use crate::pages::RAM_FILE;
 use crate::{Devices, Interface};
 use blixard_api::definition::{Firmware, Hardware};
@@ -19,8 +20,6 @@ pub(crate) const CLOUD_INIT: &str = "cidata";
 /// How long disk requests wait for the NBD server to return.
 const RECONNECT_SECONDS: u32 = 3600;
 
-/// First QEMU version with `-run-with user=`. QEMU 10 removes `-runas`.
-const RUN_WITH: (u32, u32) = (9, 1);
 /// First QEMU version with the `queue_reset` property.
 const QUEUE_RESET: (u32, u32) = (7, 2);
 /// First QEMU version that supports the pinned machine type.
@@ -38,13 +37,7 @@ pub(super) const CPUS_MAX: u32 = 255;
 pub(super) const AWAKE: &str = "awake";
 
 /// ACPI S3 is disabled: nothing would wake a guest that suspends itself, and it would ignore the power button.
-const ALWAYS: [&str; 5] = [
-    "-nodefaults",
-    "-no-user-config",
-    "-daemonize",
-    "-global",
-    "ICH9-LPC.disable_s3=1",
-];
+const ALWAYS: [&str; 2] = ["-global", "ICH9-LPC.disable_s3=1"];
 
 /// The `-accel` value and the best `-cpu` model for it.
 fn accel_and_cpu(accelerator: Accelerator) -> (&'static str, &'static str) {
@@ -54,24 +47,15 @@ fn accel_and_cpu(accelerator: Accelerator) -> (&'static str, &'static str) {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StartMode {
-    Boot,
-    /// Wait for an incoming memory stream.
-    Incoming,
-}
-
 pub(super) struct Machine<'a> {
     pub(super) spec: &'a VmSpec,
     pub(super) devices: &'a Devices,
     pub(super) beginning: StartMode,
     pub(super) accelerator: Accelerator,
-    /// The UID that QEMU switches to before the guest starts. `None` keeps the daemon's user.
-    pub(super) user: Option<u32>,
+
     pub(super) version: (u32, u32),
     pub(super) has_vhost_net: bool,
-    /// QEMU's working directory, which holds its sockets.
-    pub(super) folder: &'a Path,
+
     pub(super) log: &'a Path,
     pub(super) disks: &'a Path,
 }
@@ -82,14 +66,7 @@ impl Machine<'_> {
         let mut arguments = ALWAYS.map(str::to_owned).to_vec();
         let mut add = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
         add("-name", format!("guest={}", spec.name));
-        add("-display", "none".to_owned());
-        // Seccomp keeps an escaped guest from mounting or loading a kernel. Stricter settings break `-daemonize`.
-        let sandbox = "on,obsolete=deny,resourcecontrol=deny";
-        add("-sandbox", sandbox.to_owned());
-        if let Some(user) = self.user {
-            let (option, value) = run_as(self.version, user);
-            add(option, value);
-        }
+
         let hardware = self.devices.hardware.clone();
         let hardware = hardware.unwrap_or_else(|| default_hardware(self.version, self.accelerator));
         add("-machine", hardware.machine_type);
@@ -115,8 +92,7 @@ impl Machine<'_> {
         if let Some(initrd) = &spec.initrd {
             add("-initrd", initrd.display().to_string());
         }
-        let pid = self.folder.join(process::FILE);
-        add("-pidfile", pid.display().to_string());
+
         add("-qmp", "unix:qmp,server=on,wait=off".to_owned());
         // The guard needs its own monitor: each serves one client, and a hung blixardd keeps its connection.
         add("-qmp", "unix:guard,server=on,wait=off".to_owned());
@@ -313,13 +289,6 @@ pub(crate) fn nbd_blockdev(socket: &Path, export: &str) -> serde_json::Value {
     })
 }
 
-pub(super) fn run_as(version: (u32, u32), user: u32) -> (&'static str, String) {
-    match version >= RUN_WITH {
-        true => ("-run-with", format!("user={user}:{}", sandbox::GROUP)),
-        false => ("-runas", format!("{user}:{}", sandbox::GROUP)),
-    }
-}
-
 pub(super) fn default_hardware(version: (u32, u32), accelerator: Accelerator) -> Hardware {
     Hardware {
         machine_type: machine(version),
@@ -386,9 +355,9 @@ mod tests {
             devices: &Devices::default(),
             beginning: StartMode::Boot,
             accelerator: Accelerator::Kvm,
-            user: Some(7),
+            has_vhost_net: false,
             version: version("QEMU emulator version 7.2.22 (Debian 1)").expect("a version"),
-            folder: Path::new("/m/web.1"),
+
             log: Path::new("/l/web,1.log"),
             disks: Path::new("/d/nbd.sock"),
         };
@@ -399,7 +368,7 @@ mod tests {
         };
         assert!(says("-m", "262144K") && says("-smp", "2") && says("-kernel", "/k"));
         assert!(says("-append", "console=ttyS0"));
-        assert!(says("-runas", "7:1879048192"));
+
         let log = "logfile=/l/web,,1.log,";
         assert!(arguments.iter().any(|it| it.contains(log)));
         let disks = arguments
@@ -413,5 +382,49 @@ mod tests {
         assert_eq!(disks[0]["cache"]["no-flush"], false);
         let serial = "serial=a-disk-whose-name-is,";
         assert!(arguments.iter().any(|it| it.contains(serial)));
+    }
+
+    #[test]
+    fn only_a_new_vm_gets_the_new_devices() {
+        let spec: VmSpec =
+            serde_json::from_value(json!({"name": "web", "disks": [{"name": "web"}]})).unwrap();
+        let old = Devices {
+            interface: Some(Interface {
+                tap: "tap".to_owned(),
+                mac: "mac".to_owned(),
+                mtu: 1450,
+            }),
+            ..Devices::default()
+        };
+        let new = Devices {
+            generation_id: Some(0xab),
+            has_io_thread: true,
+            network_queues: Some(4),
+            ..old.clone()
+        };
+        let [old, new] = [old, new].map(|devices| {
+            let machine = Machine {
+                spec: &spec,
+                devices: &devices,
+                beginning: StartMode::Boot,
+                accelerator: Accelerator::Kvm,
+                version: (7, 2),
+                has_vhost_net: true,
+                log: Path::new("/log"),
+                disks: Path::new("/nbd"),
+            };
+            machine.arguments().join(" ")
+        });
+        for option in [
+            "vhost=on,queues=4",
+            "mq=on,vectors=10",
+            "iothread=disk-io",
+            "vmgenid,guid=00000000-0000-0000-0000-0000000000ab",
+        ] {
+            assert!(new.contains(option), "{option}: {new}");
+        }
+        for word in ["vhost", "queue", "iothread", "vmgenid"] {
+            assert!(!old.contains(word), "{word}: {old}");
+        }
     }
 }

@@ -11,7 +11,7 @@ use std::path::Path;
 use serde_json::json;
 
 use super::qmp;
-use crate::HypervisorError;
+use crate::DriverError;
 use crate::memory::{PAGE_BYTES, image, offset_of};
 
 pub(super) const FIRMWARE_BLOCK: &str = "pc.bios";
@@ -27,7 +27,7 @@ const RAM_SIZE: u64 = 0x04;
 const RAM_PAGE: u64 = 0x08;
 const RAM_END: u64 = 0x10;
 
-pub(super) async fn save(directory: &Path, firmware: &[u8]) -> Result<Vec<u8>, HypervisorError> {
+pub(super) async fn save(directory: &Path, firmware: &[u8]) -> Result<Vec<u8>, DriverError> {
     let machine = qmp::tell(
         directory,
         "qom-get",
@@ -54,7 +54,9 @@ pub(super) async fn save(directory: &Path, firmware: &[u8]) -> Result<Vec<u8>, H
     let machine = machine.as_str().and_then(|it| it.strip_suffix("-machine"));
     machine
         .and_then(|it| complete(&saved, it, firmware))
-        .ok_or_else(|| HypervisorError("QEMU saved its devices in an unknown format".to_owned()))
+        .ok_or_else(|| {
+            DriverError::Failed("QEMU saved its devices in an unknown format".to_owned())
+        })
 }
 
 fn complete(saved: &[u8], machine: &str, firmware: &[u8]) -> Option<Vec<u8>> {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{RUNS_ON, folders, process, qmp};
-use crate::HypervisorError;
+use crate::DriverError;
 use crate::{Fencing, Instance};
 
 /// This file in a VM's directory says that the guard paused a running guest, and may resume it.
@@ -23,7 +23,7 @@ impl Fencing for QemuFencing {
             .collect()
     }
 
-    async fn pause(&self, instance: &Instance) -> Result<bool, HypervisorError> {
+    async fn pause(&self, instance: &Instance) -> Result<bool, DriverError> {
         let directory = directory(&self.vms, instance);
         if directory.join(RUNS_ON).exists() {
             return Ok(false);
@@ -42,7 +42,7 @@ impl Fencing for QemuFencing {
         Ok(is_running)
     }
 
-    async fn resume(&self, instance: &Instance) -> Result<bool, HypervisorError> {
+    async fn resume(&self, instance: &Instance) -> Result<bool, DriverError> {
         let directory = directory(&self.vms, instance);
         let marker = directory.join(PAUSED_BY_GUARD);
         if !marker.exists() {

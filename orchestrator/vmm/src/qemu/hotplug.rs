@@ -17,14 +17,14 @@ use tokio::time::{Instant, sleep};
 
 use super::command_line::{CLOUD_INIT, nbd_blockdev, serial};
 use super::{LOOK_EVERY, qmp};
-use crate::{Devices, HypervisorError};
+use crate::{Devices, DriverError};
 
 /// The root bus of `q35` has no hot-plug slots.
 pub(super) const BRIDGE: &str = "disks";
 pub(super) const IO_THREAD: &str = "disk-io";
 const EJECT_WAIT_MAX: Duration = Duration::from_secs(30);
 
-type Result<T = ()> = std::result::Result<T, HypervisorError>;
+type Result<T = ()> = std::result::Result<T, DriverError>;
 
 pub(super) struct Disk {
     /// The disk's hot-plug slot, or its index if it has none.
@@ -189,7 +189,7 @@ impl Monitor<'_> {
                     .await?;
             }
             if Instant::now() > deadline {
-                return Err(HypervisorError("the guest did not release the disk within 30 s; its kernel needs ACPI PCI hot-plug".to_owned()));
+                return Err(DriverError::Failed("the guest did not release the disk within 30 s; its kernel needs ACPI PCI hot-plug".to_owned()));
             }
             sleep(5 * LOOK_EVERY).await;
         }

@@ -12,7 +12,7 @@ use tokio::net::UnixStream;
 use tokio::time::Instant;
 
 use super::{LOOK_EVERY, Qemu, failed, qmp};
-use crate::{Hypervisor as _, HypervisorError, VmInstance};
+use crate::{DriverError, Hypervisor as _, VmInstance};
 
 const BYTES_PER_S_MAX: u64 = 1 << 32;
 /// Long enough to transfer a large VM's memory.
@@ -26,7 +26,7 @@ impl Qemu {
         machine: &VmInstance,
         mut line: L,
         downtime_max: Duration,
-    ) -> Result<(), HypervisorError>
+    ) -> Result<(), DriverError>
     where
         L: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -74,7 +74,7 @@ impl Qemu {
     }
 
     /// Cancels a migration left waiting by a crashed daemon.
-    async fn end_older(&self, folder: &Path) -> Result<(), HypervisorError> {
+    async fn end_older(&self, folder: &Path) -> Result<(), DriverError> {
         qmp::tell(folder, "migrate_cancel", json!({})).await?;
         let began = Instant::now();
         while began.elapsed() < FINISH_WAIT_MAX {
@@ -85,10 +85,10 @@ impl Qemu {
             tokio::time::sleep(LOOK_EVERY).await;
         }
         let text = "an earlier memory transfer has not finished";
-        Err(HypervisorError(text.to_owned()))
+        Err(DriverError::Failed(text.to_owned()))
     }
 
-    pub(super) async fn finish(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+    pub(super) async fn finish(&self, machine: &VmInstance) -> Result<(), DriverError> {
         let state = json!({"state": "pre-switchover"});
         qmp::tell(&self.folder_of(machine), "migrate-continue", state).await?;
         self.wait_for(machine, "completed", FINISH_WAIT_MAX).await
@@ -98,7 +98,7 @@ impl Qemu {
         &self,
         machine: &VmInstance,
         mut memory: impl AsyncRead + Unpin + Send,
-    ) -> Result<(), HypervisorError> {
+    ) -> Result<(), DriverError> {
         let folder = self.folder_of(machine);
         let line = self
             .connect_migration(&machine.name, machine.generation)
@@ -114,13 +114,13 @@ impl Qemu {
                 Some("paused") => return Ok(()),
                 Some("inmigrate") => tokio::time::sleep(LOOK_EVERY).await,
                 status => {
-                    return Err(HypervisorError(format!(
+                    return Err(DriverError::Failed(format!(
                         "cannot load the memory: {status:?}"
                     )));
                 }
             }
         }
-        Err(HypervisorError("memory transfer incomplete".to_owned()))
+        Err(DriverError::Failed("memory transfer incomplete".to_owned()))
     }
 
     async fn wait_for(
@@ -128,7 +128,7 @@ impl Qemu {
         machine: &VmInstance,
         wanted: &str,
         wait_max: Duration,
-    ) -> Result<(), HypervisorError> {
+    ) -> Result<(), DriverError> {
         let folder = self.folder_of(machine);
         let began = Instant::now();
         loop {
@@ -139,7 +139,9 @@ impl Qemu {
             }
             if matches!(status, "failed" | "cancelled") || began.elapsed() > wait_max {
                 let why = said["error-desc"].as_str().unwrap_or(status);
-                return Err(HypervisorError(format!("memory transfer failed: {why}")));
+                return Err(DriverError::Failed(format!(
+                    "memory transfer failed: {why}"
+                )));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }

@@ -24,7 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::qmp;
-use crate::HypervisorError;
+use crate::DriverError;
 
 /// How long to wait for a booting guest to listen. The caller may retry.
 const ENTER_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -47,7 +47,7 @@ struct Way<'a> {
 }
 
 /// Connects to a port of the guest, and waits for it to listen.
-pub(super) async fn enter(folder: &Path, port: NonZeroU16) -> Result<TcpStream, HypervisorError> {
+pub(super) async fn enter(folder: &Path, port: NonZeroU16) -> Result<TcpStream, DriverError> {
     let began = Instant::now();
     loop {
         match attempt(folder, port).await? {
@@ -59,10 +59,7 @@ pub(super) async fn enter(folder: &Path, port: NonZeroU16) -> Result<TcpStream, 
 }
 
 /// Makes one attempt. After a refusal, as by a server on the guest's loopback address, it makes none for a while.
-pub(super) async fn try_connect(
-    folder: &Path,
-    port: NonZeroU16,
-) -> Result<TcpStream, HypervisorError> {
+pub(super) async fn try_connect(folder: &Path, port: NonZeroU16) -> Result<TcpStream, DriverError> {
     let (_turn, refused) = (
         turn(folder, &format!("try-{port}")).await,
         folder.join(format!("refused-{port}")),
@@ -80,7 +77,7 @@ pub(super) async fn try_connect(
     })
 }
 
-pub(super) async fn forward_udp(folder: &Path, port: NonZeroU16) -> Result<u16, HypervisorError> {
+pub(super) async fn forward_udp(folder: &Path, port: NonZeroU16) -> Result<u16, DriverError> {
     let (_turn, known) = (
         turn(folder, "udp").await,
         folder.join(format!("udp-port-{port}")),
@@ -94,7 +91,7 @@ pub(super) async fn forward_udp(folder: &Path, port: NonZeroU16) -> Result<u16, 
 }
 
 /// Returns `None` if the guest does not accept the connection.
-async fn attempt(folder: &Path, port: NonZeroU16) -> Result<Option<TcpStream>, HypervisorError> {
+async fn attempt(folder: &Path, port: NonZeroU16) -> Result<Option<TcpStream>, DriverError> {
     let (_turn, known) = (
         turn(folder, &port.to_string()).await,
         folder.join(format!("port-{port}")),
@@ -116,11 +113,7 @@ fn read_port(file: &Path) -> Option<u16> {
 }
 
 /// Adds the forward if the VM lacks it.
-async fn host_port(
-    folder: &Path,
-    protocol: &str,
-    port: NonZeroU16,
-) -> Result<u16, HypervisorError> {
+async fn host_port(folder: &Path, protocol: &str, port: NonZeroU16) -> Result<u16, DriverError> {
     let find = |table: &str| {
         sockets(table, protocol)
             .find(|it| it.state == "HOST_FORWARD" && it.there == port.get())
@@ -140,7 +133,7 @@ async fn host_port(
     )
     .await?;
     find(&tell(folder).await?)
-        .ok_or_else(|| HypervisorError(format!("QEMU cannot forward port {port}: {output}")))
+        .ok_or_else(|| DriverError::Failed(format!("QEMU cannot forward port {port}: {output}")))
 }
 
 /// Waits until no other task has the same key for this VM.
@@ -156,8 +149,8 @@ async fn turn(folder: &Path, key: &str) -> Option<OwnedSemaphorePermit> {
     semaphore.acquire_owned().await.ok()
 }
 
-fn not_listening(port: NonZeroU16) -> HypervisorError {
-    HypervisorError(format!("the guest is not listening on port {port}"))
+fn not_listening(port: NonZeroU16) -> DriverError {
+    DriverError::Failed(format!("the guest is not listening on port {port}"))
 }
 
 /// QEMU does not show which connection is ours. An earlier, retransmitted attempt may be accepted just after this one
@@ -167,7 +160,7 @@ async fn is_accepted(
     folder: &Path,
     port: NonZeroU16,
     stream: &TcpStream,
-) -> Result<bool, HypervisorError> {
+) -> Result<bool, DriverError> {
     let began = Instant::now();
     while began.elapsed() < HEAR_WAIT_MAX {
         let said = tell(folder).await?;
@@ -193,7 +186,7 @@ fn has_ended(stream: &TcpStream) -> bool {
 }
 
 /// Counts open connections to forwarded ports.
-pub(super) async fn connections(folder: &Path) -> Result<usize, HypervisorError> {
+pub(super) async fn connections(folder: &Path) -> Result<usize, DriverError> {
     let said = tell(folder).await?;
     let listens = ways(&said).filter(|it| it.state == "HOST_FORWARD");
     let listens: Vec<u16> = listens.map(|it| it.here).collect();
@@ -201,7 +194,7 @@ pub(super) async fn connections(folder: &Path) -> Result<usize, HypervisorError>
     Ok(open.count())
 }
 
-async fn tell(folder: &Path) -> Result<String, HypervisorError> {
+async fn tell(folder: &Path) -> Result<String, DriverError> {
     let command = json!({"command-line": "info usernet"});
     let said = qmp::tell(folder, "human-monitor-command", command).await?;
     Ok(said.as_str().unwrap_or_default().to_owned())
@@ -210,7 +203,7 @@ async fn tell(folder: &Path) -> Result<String, HypervisorError> {
 /// QEMU's listen backlog is 1. On loopback, a handshake completes at once unless that is full, and the kernel would then
 /// wait a second before it tries again. So this starts over instead. Two callers at once could both pass the check of the
 /// backlog, and one would hang for half a minute.
-async fn connect(here: u16) -> Result<TcpStream, HypervisorError> {
+async fn connect(here: u16) -> Result<TcpStream, DriverError> {
     let (began, address) = (
         Instant::now(),
         SocketAddr::from((Ipv4Addr::LOCALHOST, here)).into(),
@@ -232,7 +225,7 @@ async fn connect(here: u16) -> Result<TcpStream, HypervisorError> {
         Err(std::io::ErrorKind::TimedOut.into())
     };
     connecting.await.map_err(|error| {
-        HypervisorError(format!("cannot connect to loopback port {here}: {error}"))
+        DriverError::Failed(format!("cannot connect to loopback port {here}: {error}"))
     })
 }
 

@@ -1,5 +1,6 @@
 //! Function instances on Firecracker. Clones map the template's `memory` privately, and share its read-only `disk`.
 
+use crate::driver::StartMode;
 use std::path::Path;
 use std::{fs, io};
 
@@ -11,7 +12,7 @@ use tokio::net::UnixStream;
 
 use super::disks::Disk;
 use super::instance::{Launch, POLL_INTERVAL};
-use super::{Start, Supervised, command_line, firecracker, snapshot, supervisor};
+use super::{Supervised, command_line, firecracker, snapshot, supervisor};
 use crate::qemu::Qemu;
 use crate::{Devices, process};
 
@@ -47,8 +48,13 @@ impl MicroVm {
             "kernel": directory.join("kernel"), "initrd": directory.join("initrd"),
         }))?;
         let mut vm = Self::new(node, size, Disk::Export(disk.to_string()))?;
-        command_line::fill(&mut vm.0.launch, &spec, &Devices::default(), Start::Boot)?;
-        Supervised::spawn(vm.0.directory.clone(), vm.0.launch.clone(), Start::Boot).await?;
+        command_line::fill(
+            &mut vm.0.launch,
+            &spec,
+            &Devices::default(),
+            StartMode::Boot,
+        )?;
+        Supervised::spawn(vm.0.directory.clone(), vm.0.launch.clone(), StartMode::Boot).await?;
         vm.with_agent().await
     }
 
@@ -78,7 +84,12 @@ impl MicroVm {
             })?,
         )?;
         vm.0.launch.links.insert("state".to_owned(), "state".into());
-        Supervised::spawn(vm.0.directory.clone(), vm.0.launch.clone(), Start::Incoming).await?;
+        Supervised::spawn(
+            vm.0.directory.clone(),
+            vm.0.launch.clone(),
+            StartMode::Incoming,
+        )
+        .await?;
         let (prepared, _) =
             tokio::try_join!(prepare(Some(vm.user())), firecracker::restore(&vm.0))?;
         firecracker::set_state(&vm.0, "Resumed").await?;

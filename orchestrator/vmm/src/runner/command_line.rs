@@ -1,5 +1,6 @@
 //! The command line of each hypervisor. Paths are relative to the working directory, so snapshots fit every node.
 
+use crate::driver::StartMode;
 use std::io;
 
 use blixard_api::model::VmSpec;
@@ -10,19 +11,12 @@ use super::instance::Launch;
 use crate::qemu::CLOUD_INIT;
 use crate::{Devices, Interface, shares};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Start {
-    Boot,
-    /// Serve only the API, and wait for memory.
-    Incoming,
-}
-
 /// Sets the command and the files that it reads.
 pub(super) fn fill(
     launch: &mut Launch,
     spec: &VmSpec,
     devices: &Devices,
-    start: Start,
+    start: StartMode,
 ) -> io::Result<()> {
     let interface = devices.interface.clone().unwrap_or_else(|| Interface {
         tap: launch.tap_name().to_owned(),
@@ -51,7 +45,7 @@ fn fill_without_runner(
     spec: &VmSpec,
     devices: &Devices,
     interface: &Interface,
-    start: Start,
+    start: StartMode,
 ) -> io::Result<()> {
     let (vmm, connections) = (launch.vmm, connections(launch, interface));
     if spec.kernel.is_none() {
@@ -86,16 +80,16 @@ fn fill_without_runner(
             .collect::<Vec<_>>()
     };
     launch.command = match (vmm, start) {
-        (Vmm::Firecracker, Start::Incoming) => words(FIRECRACKER),
-        (Vmm::Firecracker, Start::Boot) => {
+        (Vmm::Firecracker, StartMode::Incoming) => words(FIRECRACKER),
+        (Vmm::Firecracker, StartMode::Boot) => {
             launch.texts.insert(
                 "boot.json".to_owned(),
                 firecracker(spec, interface, &disks, &kernel_arguments).to_string(),
             );
             words(&format!("{FIRECRACKER} --config-file boot.json"))
         }
-        (_, Start::Incoming) => words("--api-socket control"),
-        (_, Start::Boot) => {
+        (_, StartMode::Incoming) => words("--api-socket control"),
+        (_, StartMode::Boot) => {
             let (machine, initrd, append) = machine(launch);
             let initrd = spec
                 .initrd
@@ -274,7 +268,7 @@ mod tests {
             disks: vec![Disk::Export("a".into())],
             ..Launch::default()
         };
-        fill(&mut launch, &spec, &Devices::default(), Start::Boot).unwrap();
+        fill(&mut launch, &spec, &Devices::default(), StartMode::Boot).unwrap();
         launch
     }
 

@@ -4,6 +4,7 @@
 
 mod control;
 
+use crate::driver::StartMode;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
-use super::{Start, cloud_hypervisor, disks, firecracker};
+use super::{cloud_hypervisor, disks, firecracker};
 use crate::qemu::{Accelerator, Qemu, RUNS_ON, fencing};
 use crate::{Activity, Status, log, process, sandbox, shares};
 use orchestrator_runtime::program;
@@ -133,10 +134,10 @@ impl Supervised {
     pub(super) async fn spawn(
         directory: PathBuf,
         launch: Box<Launch>,
-        start: Start,
+        start: StartMode,
     ) -> io::Result<Self> {
         let vm = Self { directory, launch };
-        if start == Start::Incoming {
+        if start == StartMode::Incoming {
             vm.set(Marker::Incoming)?;
         }
         program::write_private(
@@ -176,11 +177,11 @@ impl Supervised {
             .spawn()?;
         let ready = async {
             while !vm.has(Marker::Started)
-                || start == Start::Incoming && vm.connect("control").await.is_err()
+                || start == StartMode::Incoming && vm.connect("control").await.is_err()
             {
                 sleep(POLL_INTERVAL).await;
             }
-            sleep(if start == Start::Boot {
+            sleep(if start == StartMode::Boot {
                 PROBATION
             } else {
                 Duration::ZERO

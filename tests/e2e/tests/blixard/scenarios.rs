@@ -57,6 +57,13 @@ fn a_node_runs_two_hundred_small_vms() -> Result<()> {
     run("density", &["200"])
 }
 
+#[tier(full, faults)]
+#[requires(cluster)]
+#[test]
+fn a_node_with_five_hundred_vms_survives_a_lost_quorum_and_fails_over() -> Result<()> {
+    run("dense-node", &["500"])
+}
+
 #[tier(standard)]
 #[requires(cluster, "qemu-io")]
 #[test]
@@ -86,7 +93,7 @@ fn vms_on_a_network_stay_connected_and_isolated() -> Result<()> {
 fn the_ingress_containers_exec_and_lambda_work_on_one_cluster() -> Result<()> {
     run(
         "shared",
-        &["ingress", "containers", "guest", "lambda short"],
+        &["ingress", "containers", "guest", "devices", "lambda short"],
     )
 }
 

@@ -29,7 +29,11 @@ pub(in crate::agent) type Failures = BTreeMap<String, (u32, Instant)>;
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// Starts the recovery of each operation that nothing is working on, and that is this node's to recover.
-    pub(in crate::agent) fn start_recoveries<'a>(&'a self, work: &mut Work<'a>) {
+    pub(in crate::agent) fn start_recoveries<'a>(
+        &'a self,
+        work: &mut Work<'a>,
+        is_due: impl Fn(&OperationKind) -> bool,
+    ) {
         let me = self.cluster.me;
         let (running, mut due) = {
             let inbox = self.operations.0.borrow();
@@ -49,7 +53,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         for (id, kind) in due {
             let failure = work.failures.get(&id).copied();
             let subject = kind.subject().clone();
-            if work.tasks < TASKS_MAX
+            if is_due(&kind)
+                && work.tasks < TASKS_MAX
                 && !work.busy.contains(&subject)
                 && failure.is_none_or(|it| it.1.elapsed() >= TRY_AGAIN)
             {
@@ -117,7 +122,10 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     kind.verb()
                 );
                 self.cluster.warn(kind.subject(), what).await;
-                self.forget(id).await
+                match recorded {
+                    Some(_) => self.forget(id).await,
+                    None => Ok(()),
+                }
             }
             outcome => outcome,
         };
@@ -184,7 +192,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             (OperationKind::ChangeDisk { vm: key }, Some(vm)) => {
                 match vm.runs_at().filter(|it| it.0 == self.cluster.me) {
                     Some((_, generation)) if self.has_instance(key).await => {
-                        self.hotplug(key, generation).restore(None).await
+                        self.unless_needed(&vm, self.hotplug(key, generation).restore(None))
+                            .await
                     }
                     // Its next start follows the definition.
                     _ => Ok(()),

@@ -105,9 +105,13 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             .roll_back_volumes(name, plan, checkpoint, schema)
             .await
             .map_err(|error| {
-                StepError::Unavailable(format!(
+                let why = format!(
                     "{error}; the rollback is unfinished, so repeat it if the VM does not start"
-                ))
+                );
+                match error.is_transient() {
+                    true => StepError::Unavailable(why),
+                    false => StepError::Conflict(why),
+                }
             })?;
         let revision = recorder.finish(request_id, vec![result]).await?.revision;
         Ok(Outcome {

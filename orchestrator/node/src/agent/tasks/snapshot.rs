@@ -55,6 +55,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 volumes,
             })
             .await?;
+        // From now on the name is reserved. A snapshot that has taken it meanwhile is not this operation's to delete.
+        if let Err(error) = self.snapshots().check_unused(vm, name).await {
+            recorder.finish(None, Vec::new()).await?;
+            return Err(error);
+        }
         let bytes = match with_memory {
             false => self
                 .snapshot_together(vm, &disks, name)

@@ -1,0 +1,83 @@
+#!/usr/bin/env bash
+# One node of three runs hundreds of small VMs on a named network, through bursts of commands, a lost quorum and its own
+# loss. It prints the time of each step, and what the idle node uses.
+# The argument is the number of VMs. CLIENTS sets how many commands run at once.
+# shellcheck source=tests/e2e/scenarios/faults.sh
+. "$(dirname "$0")/faults.sh"
+COUNT=${1:?give the number of VMs}
+PATIENCE=$((150 + 2 * COUNT))
+
+# timed NAME COMMAND...
+timed() {
+    local began=$SECONDS
+    step "$1"
+    "${@:2}"
+    echo "$1: $((SECONDS - began)) s"
+}
+for_each_fork() {
+    seq -f 'fork-%g' $((COUNT - 1)) | xargs -P "${CLIENTS:-40}" -n 1 blixard vm "$@" 2>&1 >/dev/null | sed -E '/^fork-[0-9]+: [a-z]+$/d' >&2
+}
+# runs COUNT NODES: that many VMs run, all on nodes that match the pattern.
+runs() {
+    local running
+    running=$(blixard --json vm list | jq --arg nodes "$2" 'map(select(.phase == "running" and (.node | test($nodes)))) | length')
+    ((running == $1)) || { sleep 2; fail "$running of $1 VMs run"; }
+}
+hypervisors() { pgrep -r R,S,D qemu-system | sort; }
+# cpu_ticks PROGRAM: the CPU time of those processes of node 1, in hundredths of a second.
+cpu_ticks() {
+    ip netns pids n1 | sed 's|.*|/proc/&/stat|' | { xargs cat 2>/dev/null || true; } |
+        awk -v name="($1" 'index($2, name) == 1 { sum += $14 + $15 + $16 + $17 } END { print sum + 0 }'
+}
+
+report_idle_cpu() {
+    local program seconds=20
+    local -A before
+    sleep 10
+    for program in blixardd glidefs qemu; do before[$program]=$(cpu_ticks $program); done
+    sleep $seconds
+    for program in blixardd glidefs qemu; do
+        echo "idle $program: $(jq -n "($(cpu_ticks $program) - ${before[$program]}) / $seconds") % of a core"
+    done
+}
+
+fail_over() {
+    power_off 1
+    ask 2
+    eventually runs "$COUNT" 'n[23]'
+}
+
+start_cluster 3
+import_halt_image
+blixard cluster settings --vcpus-per-cpu 1000 >/dev/null
+blixard network create dense --subnet 10.50.0.0/20
+for node in n2 n3; do blixard cluster drain $node; done
+blixard vm create source --image halt --memory 32 --network dense
+blixard vm snapshot create source halted --with-memory
+
+timed fork for_each_fork fork --snapshot halted --with-memory source
+runs "$COUNT" n1
+report_idle_cpu
+
+timed suspend for_each_fork suspend
+runs 1 n1
+timed resume for_each_fork resume
+runs "$COUNT" n1
+exits 1 grep 'booting instead' n1/blixardd.log
+for node in n2 n3; do blixard cluster drain --undo $node; done
+
+step 'no quorum'
+before=$(hypervisors)
+power_off 2 3
+for _ in {1..30}; do
+    sleep 1
+    prints '' find n1/vms -name paused-by-guard
+done
+power_on 2 3
+eventually is_healthy
+runs "$COUNT" n1
+prints "$before" hypervisors
+
+timed failover fail_over
+eventually prints "$COUNT" pgrep -c -r R,S,D qemu-system
+step "passed with $(s3_counts)"
