@@ -10,7 +10,7 @@ use blixard_api::model::DiskSpec;
 use orchestrator_node::agent::{StepError, images};
 use orchestrator_node::operations::{Fork, Task};
 use orchestrator_node::storage::{Storage as _, is_automatic};
-use orchestrator_state::{Role, Vm};
+use orchestrator_state::{Role, Vm, VolumeChange};
 use serde_json::{from_value, json};
 
 use super::*;
@@ -112,7 +112,28 @@ async fn prepare(play: &mut Play, kind: Kind, key: &str) -> (Vm, NodeId) {
     (settle(play).await.vms[&key].clone(), node)
 }
 
-async fn import(cluster: Cluster, operations: Operations, here: Here, id: Name) -> bool {
+/// Leaves the disk of a deleted VM.
+async fn create_volume(play: &mut Play, name: &Name) {
+    let spec = from_value(
+        json!({"name": name, "memory_mb": 64, "kernel": "/k", "disks": [{"name": name}]}),
+    )
+    .unwrap();
+    assert!(play.ask(Command::Create { spec }).await);
+    settle(play).await;
+    assert!(
+        play.ask(Command::Volume(VolumeChange::Keep { name: name.clone() }))
+            .await
+    );
+    assert!(play.ask(want(name.clone(), Wanted::Deleted)).await);
+    settle(play).await;
+}
+
+async fn import(
+    cluster: Cluster,
+    operations: Operations,
+    here: Here,
+    id: Name,
+) -> Result<(), StepError> {
     let image = json!({"id": id, "name": id, "version": 1, "is_ready": false, "created_ms": 0, "command_line": "", "parts": {}});
     let store = async {
         for name in [Part::Disk, Part::Kernel].map(|it| it.volume(&id)) {
@@ -127,13 +148,17 @@ async fn import(cluster: Cluster, operations: Operations, here: Here, id: Name) 
         }
         Ok::<_, StepError>(())
     };
-    images::add(&cluster, &operations, from_value(image).unwrap(), store)
-        .await
-        .is_ok()
+    images::add(&cluster, &operations, from_value(image).unwrap(), store).await
 }
 
 /// Starts the operation as the service does. What it creates is named `new`.
-fn start(play: &Play, kind: Kind, vm: &Vm, node: NodeId, new: &Name) -> JoinHandle<bool> {
+fn start(
+    play: &Play,
+    kind: Kind,
+    vm: &Vm,
+    node: NodeId,
+    new: &Name,
+) -> JoinHandle<Result<(), StepError>> {
     let (cluster, operations) = (
         play.nodes[&node].cluster.clone().unwrap(),
         play.nodes[&node].operations.clone(),
@@ -190,9 +215,12 @@ fn start(play: &Play, kind: Kind, vm: &Vm, node: NodeId, new: &Name) -> JoinHand
         }
         Kind::Import => return tokio::task::spawn_local(import(cluster, operations, here, new)),
     };
-    tokio::task::spawn_local(
-        async move { operations.run(&cluster, &subject, task, None).await.is_ok() },
-    )
+    tokio::task::spawn_local(async move {
+        operations
+            .run(&cluster, &subject, task, None)
+            .await
+            .map(drop)
+    })
 }
 
 /// Returns whether the operation took effect, and fails if only a part of it did.
@@ -273,13 +301,7 @@ fn interrupt_every_step(kind: Kind, fault: Fault) {
             let (key, new) = (format!("old{round}x"), name(&format!("new{round}x")));
             let (vm, node) = prepare(play, kind, &key).await;
             if kind == Kind::Attach {
-                Here {
-                    stage: play.stage.clone(),
-                    node,
-                }
-                .make(&from_value(json!({"name": new})).unwrap())
-                .await
-                .unwrap();
+                create_volume(play, &new).await;
             }
             let request = start(play, kind, &vm, node, &new);
             sleep(STEP * round).await;
@@ -292,7 +314,12 @@ fn interrupt_every_step(kind: Kind, fault: Fault) {
                 }
             }
             play.start(node).await;
-            let is_acknowledged = request.await.unwrap_or(false);
+            let is_acknowledged = match request.await {
+                // The simulated store refuses some drains.
+                Ok(Err(error)) if error.to_string().contains("does not take it now") => false,
+                Ok(outcome) => outcome.map(|()| true).unwrap(),
+                Err(_aborted) => false,
+            };
             let state = settle(play).await;
             eprintln!("{kind:?} after {:?}", STEP * round);
             let is_done = check(play, &state, kind, &vm, &new);
@@ -318,8 +345,9 @@ macro_rules! interrupted {
         mod $module {
             use super::*;
 
-            #[test]
-            fn survives_a_crash_of_the_daemon_at_every_step() {
+            #[test_attributes::tier(standard)]
+#[test]
+fn survives_a_crash_of_the_daemon_at_every_step() {
                 interrupt_every_step(Kind::$kind, Fault::Daemon);
             }
 

@@ -16,10 +16,7 @@ use blixard_api::platform::{Feature, Platform, Vmm};
 use super::qemu::fencing::{self, QemuFencing};
 use super::qemu::{Accelerator, Qemu};
 use super::runner::{self, Runner};
-use super::{
-Fencing, Instance,
-    sandbox, shares,
-};
+use super::{Fencing, Instance, sandbox, shares};
 use crate::driver::Result;
 use orchestrator_runtime::program;
 

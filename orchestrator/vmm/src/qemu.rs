@@ -28,8 +28,8 @@ use serde_json::json;
 use tokio::net::{TcpStream, UnixStream};
 
 use super::{
-    Capabilities, Devices, DriverError, HypervisorError, Status, VmInstance,
-    boot_failure, log, process, qmp, sandbox, shares, socket,
+    Capabilities, Devices, DriverError, HypervisorError, Status, VmInstance, boot_failure, log,
+    process, qmp, sandbox, shares, socket,
 };
 pub use blixard_api::config::Accelerator;
 use blixard_api::definition::Hardware;

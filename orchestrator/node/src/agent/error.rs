@@ -58,14 +58,10 @@ impl StepError {
         match self {
             Self::Disk(error) => !error.is_final,
             Self::Storage(ClientError::Refused { status, .. }) => status.is_server_error(),
-            Self::Cluster(AskError::Refused(Refused::Resource(error)))
-                if matches!(error, ResourceError::Locked(_)) =>
-            {
-                true
-            }
-            Self::Storage(_) | Self::Cluster(AskError::Unavailable(_)) | Self::Unavailable(_) => {
-                true
-            }
+            Self::Cluster(AskError::Refused(Refused::Resource(ResourceError::Locked(_))))
+            | Self::Storage(_)
+            | Self::Cluster(AskError::Unavailable(_))
+            | Self::Unavailable(_) => true,
             _ => false,
         }
     }

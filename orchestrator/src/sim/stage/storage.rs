@@ -377,7 +377,11 @@ impl Storage for Here {
                     .ok_or_else(|| refused(Self::failed(&disk.name, "it exists")));
             }
             let (source, snapshot) = disk.parent().expect("a fork has a parent");
-            let source = things.volumes.get(&source.parse::<Name>().expect("a name"));
+            let source = things
+                .volumes
+                .iter()
+                .find(|it| it.0.as_str() == source)
+                .map(|it| it.1);
             let (newest, memory) = source
                 .and_then(|it| it.content(snapshot))
                 .ok_or_else(absent)?;

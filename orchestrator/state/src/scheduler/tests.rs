@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::warmth::{CachedVolume, REPORT_VOLUMES_MAX};
 use super::*;
 use crate::scheduler::reconcile::{next_commands, with_reason};
-use crate::{Command, Request, SCHEMA};
+use crate::{Request, SCHEMA};
 
 const MIB: u64 = 1 << 20;
 

@@ -25,7 +25,7 @@ impl Log {
 
     /// Fails with the scheduler's reason.
     fn migrate(&mut self, vm: &str) -> Result<(), String> {
-        let why = crate::scheduler::why_not(&self.state, &self.state.vms[&name(vm)], NodeId(2));
+        let why = scheduler::why_not(&self.state, &self.state.vms[&name(vm)], NodeId(2));
         let migrated =
             self.attempt(json!({"migrate": {"vm": vm, "node": 2, "downtime_max_ms": 300}}));
         migrated.map_err(|_stale| why.unwrap().to_string())
