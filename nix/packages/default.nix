@@ -7,7 +7,7 @@ let
   # Leaves out the manual and the Nix files, so that editing them rebuilds nothing.
   src = lib.fileset.toSource {
     root = ../..;
-    fileset = lib.fileset.unions (map (name: ../.. + "/${lib.removeSuffix "/*" name}") (workspace.members ++ [ "Cargo.toml" "Cargo.lock" ]));
+    fileset = lib.fileset.unions (map (name: ../.. + "/${builtins.replaceStrings [ "/*" ] [ "" ] name}") (workspace.members ++ [ "Cargo.toml" "Cargo.lock" ]));
   };
 
   buildCrates = rustPlatform: crates: attributes: rustPlatform.buildRustPackage ({

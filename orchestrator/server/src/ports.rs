@@ -218,19 +218,23 @@ async fn forward(
 ) -> Result<(), String> {
     // A client that lost its network never closes the connection, and would keep the VM awake forever.
     set_keepalive(&client, CLIENT_ASKED_EVERY, CLIENT_QUESTIONS).ok();
-    let mut guest = match handler {
-        Handler::Vm(name, port, gate) => connect(node, name, *port, gate).await?,
+    let connected = match handler {
+        Handler::Vm(name, port, gate) => connect(node, name, *port, gate).await,
         Handler::Service(balancer) => balancer
             .connect(&node.cluster, |it| async move {
                 node.connect_endpoint(&it).await
             })
             .await
-            .map_err(|error| error.message)?,
+            .map_err(|error| error.message),
         Handler::Ingress(ingress) => {
             ingress.serve(client, from).await;
             return Ok(());
         }
     };
+    // A reset, because a client that has not sent anything yet would take an orderly close for an empty response.
+    let mut guest = connected.inspect_err(|_| {
+        rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO)).ok();
+    })?;
     // Either side may disconnect at any time.
     tokio::io::copy_bidirectional(&mut client, &mut guest)
         .await

@@ -299,10 +299,10 @@ fn interrupt_every_step(kind: Kind, fault: Fault) {
         let mut undone = 0;
         for round in 0..200 {
             let (key, new) = (format!("old{round}x"), name(&format!("new{round}x")));
-            let (vm, node) = prepare(play, kind, &key).await;
             if kind == Kind::Attach {
                 create_volume(play, &new).await;
             }
+            let (vm, node) = prepare(play, kind, &key).await;
             let request = start(play, kind, &vm, node, &new);
             sleep(STEP * round).await;
             request.abort();

@@ -42,6 +42,7 @@ pub(super) struct Volume {
     counters: BTreeMap<String, u64>,
     /// The ID of the request that forked it.
     forked_by: Option<String>,
+    parent: Option<String>,
 }
 
 impl Stage {
@@ -204,11 +205,11 @@ impl Storage for Here {
     }
 
     async fn find(&self, disk: &Name) -> Result<Option<ExistingDisk>, DiskError> {
-        Ok(self
-            .store(disk)?
-            .volumes
-            .get(disk)
-            .map(|_| ExistingDisk::default()))
+        Ok(self.store(disk)?.volumes.get(disk).map(|it| {
+            let mut found = ExistingDisk::default();
+            found.parent.clone_from(&it.parent);
+            found
+        }))
     }
 
     async fn fit(&self, _disk: &DiskSpec) -> Result<(), DiskError> {
@@ -390,6 +391,7 @@ impl Storage for Here {
                 published: newest,
                 memory,
                 forked_by: Some(request_id.to_owned()),
+                parent: disk.parent().map(|it| it.0.to_owned()),
                 ..Volume::default()
             };
             things.volumes.insert(disk.name.clone(), fork);
