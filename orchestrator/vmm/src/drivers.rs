@@ -2,7 +2,9 @@
 
 mod router;
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,6 +14,8 @@ use blixard_api::hardware::Abilities;
 use blixard_api::model::Generation;
 use blixard_api::paths::find_program;
 use blixard_api::platform::{Feature, Platform, Vmm};
+
+use tokio::time::Instant;
 
 use super::qemu::fencing::{self, QemuFencing};
 use super::qemu::{Accelerator, Qemu};
@@ -23,6 +27,8 @@ use orchestrator_runtime::program;
 /// The oldest versions that the drivers work with.
 const MINIMUM_VERSIONS: [(Vmm, (u32, u32)); 2] =
     [(Vmm::Qemu, (6, 0)), (Vmm::CloudHypervisor, (52, 0))];
+/// The guard lists the instances several times a second, and checks their processes this often.
+const ALIVE_AGE_MAX: Duration = Duration::from_secs(10);
 const VERSION_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// All drivers of a node. Dereferences to the QEMU driver.
@@ -141,6 +147,8 @@ impl std::ops::Deref for Drivers {
 pub struct NodeFencing {
     qemu: QemuFencing,
     runners: QemuFencing,
+    /// The directories whose process was alive, and when the set was last emptied.
+    alive: RefCell<(BTreeSet<OsString>, Instant)>,
 }
 
 impl NodeFencing {
@@ -152,6 +160,7 @@ impl NodeFencing {
             runners: QemuFencing {
                 vms: data.join(runner::DIRECTORY),
             },
+            alive: RefCell::new((BTreeSet::new(), Instant::now())),
         }
     }
 
@@ -161,8 +170,21 @@ impl NodeFencing {
 }
 
 impl Fencing for NodeFencing {
+    /// Finds a new instance at once. It may still list one for a while after its process has exited, which is harmless.
     fn instances(&self) -> Vec<Instance> {
-        [self.qemu.instances(), self.runners.instances()].concat()
+        let (alive, since) = &mut *self.alive.borrow_mut();
+        if since.elapsed() > ALIVE_AGE_MAX {
+            (*alive, *since) = (BTreeSet::new(), Instant::now());
+        }
+        let mut is_alive = |directory: &Path| {
+            alive.contains(directory.as_os_str())
+                || fencing::is_alive(directory) && alive.insert(directory.into())
+        };
+        [
+            self.qemu.instances_if(&mut is_alive),
+            self.runners.instances_if(&mut is_alive),
+        ]
+        .concat()
     }
 
     async fn pause(&self, instance: &Instance) -> Result<bool> {

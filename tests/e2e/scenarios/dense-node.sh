@@ -15,7 +15,7 @@ timed() {
     echo "$1: $((SECONDS - began)) s"
 }
 for_each_fork() {
-    seq -f 'fork-%g' $((COUNT - 1)) | xargs -P "${CLIENTS:-40}" -n 1 blixard vm "$@" 2>&1 >/dev/null | sed -E '/^fork-[0-9]+: [a-z]+$/d' >&2
+    seq -f 'fork-%g' $((COUNT - 1)) | xargs -P "${CLIENTS:-40}" -n 1 blixard vm "$@" 2>&1 >/dev/null | sed -E '/^(fork-[0-9]+: [a-z]+)*$/d' >&2
 }
 # runs COUNT NODES: that many VMs run, all on nodes that match the pattern.
 runs() {

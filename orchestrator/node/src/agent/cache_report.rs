@@ -12,6 +12,8 @@ use orchestrator_state::scheduler::warmth::{CachedVolume, REPORT_VOLUMES_MAX};
 use orchestrator_state::{State, Vm};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A poll lists every cached volume, so it is rarer on a node with many.
+const POLL_INTERVAL_PER_VOLUME: Duration = Duration::from_millis(10);
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Measuring a volume reads its map from the store, so each poll measures only a few.
 const MEASUREMENTS_MAX: usize = 4;
@@ -33,11 +35,14 @@ enum Version {
 pub async fn run(cluster: &Cluster, glidefs: &GlideFs) {
     let mut measured: BTreeMap<String, (Version, Instant)> = BTreeMap::new();
     let (mut sent, mut sent_at) = (None, Instant::now());
+    let mut interval = POLL_INTERVAL;
     loop {
-        sleep(POLL_INTERVAL).await;
+        sleep(interval).await;
         let Ok(Ok(mut volumes)) = timeout(REQUEST_WAIT_MAX, glidefs.cached()).await else {
             continue;
         };
+        let scaled = POLL_INTERVAL_PER_VOLUME * u32::try_from(volumes.len()).unwrap_or(u32::MAX);
+        interval = scaled.clamp(POLL_INTERVAL, REPORT_AGE_MAX / 6);
         volumes.truncate(REPORT_VOLUMES_MAX);
         let mut due = cluster
             .known()

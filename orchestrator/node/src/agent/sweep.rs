@@ -13,6 +13,8 @@ use orchestrator_state::State;
 use orchestrator_vmm::Hypervisor;
 
 const INTERVAL: Duration = Duration::from_secs(3);
+/// A sweep of the cache lists every export, so it is rarer on a node with many VMs.
+const INTERVAL_PER_VM: Duration = Duration::from_millis(100);
 /// Asking whether an export is purged costs a store request, so each is asked about at doubling intervals up to this.
 const RECHECK_MAX: Duration = Duration::from_secs(3600);
 const CHECKS_MAX: usize = 32;
@@ -36,14 +38,20 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     /// Runs for as long as the daemon does. `glidefs` is the managed server: an external one may have other users.
     pub async fn keep_sweeping(&self, data: &Path, glidefs: Option<&GlideFs>) {
-        let (mut swept, mut checks) = (0, BTreeMap::new());
+        let (mut swept, mut checks, mut cache_due) = (0, BTreeMap::new(), Instant::now());
         loop {
             let revision = self.cluster.known().look(|state| state.revision);
             if revision != swept && self.sweep_files(data).await.unwrap_or(false) {
                 swept = revision;
             }
-            if let Some(glidefs) = glidefs {
+            if let Some(glidefs) = glidefs.filter(|_| Instant::now() >= cache_due) {
                 self.sweep_cache(glidefs, &mut checks).await;
+                let vms = self
+                    .cluster
+                    .known()
+                    .look(|state| state.on(self.cluster.me).count());
+                cache_due =
+                    Instant::now() + INTERVAL_PER_VM * u32::try_from(vms).unwrap_or(u32::MAX);
             }
             sleep(INTERVAL).await;
         }

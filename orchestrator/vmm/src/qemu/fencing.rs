@@ -14,13 +14,26 @@ pub struct QemuFencing {
     pub vms: PathBuf,
 }
 
-impl Fencing for QemuFencing {
-    fn instances(&self) -> Vec<Instance> {
-        let found = folders(&self.vms).unwrap_or_default().into_iter();
-        let alive = found.filter(|(_, _, directory)| !matches!(process::of(directory), Ok(None)));
-        alive
+impl QemuFencing {
+    pub(crate) fn instances_if(&self, mut is_alive: impl FnMut(&Path) -> bool) -> Vec<Instance> {
+        let found = folders(&self.vms)
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|it| is_alive(&it.2));
+        found
             .map(|(name, generation, _)| Instance { name, generation })
             .collect()
+    }
+}
+
+/// True if that is unknown.
+pub(crate) fn is_alive(directory: &Path) -> bool {
+    !matches!(process::of(directory), Ok(None))
+}
+
+impl Fencing for QemuFencing {
+    fn instances(&self) -> Vec<Instance> {
+        self.instances_if(is_alive)
     }
 
     async fn pause(&self, instance: &Instance) -> Result<bool, DriverError> {
