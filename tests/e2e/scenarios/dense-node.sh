@@ -67,7 +67,7 @@ exits 1 grep 'booting instead' n1/blixardd.log
 for node in n2 n3; do blixard cluster drain --undo $node; done
 
 step 'no quorum'
-before=$(hypervisors)
+processes=$(hypervisors)
 power_off 2 3
 for _ in {1..30}; do
     sleep 1
@@ -76,7 +76,7 @@ done
 power_on 2 3
 eventually is_healthy
 runs "$COUNT" n1
-prints "$before" hypervisors
+prints "$processes" hypervisors
 
 timed failover fail_over
 eventually prints "$COUNT" pgrep -c -r R,S,D qemu-system
