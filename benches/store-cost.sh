@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
 # Counts store traffic. Run as root, with BIN=target/release:
 #
-#   store-cost.sh requests DELAY_MS BLOCKS   PUT cost of 200 writes/s with this sync_delay_ms and blocks_per_batch
+#   store-cost.sh requests [DELAY_MS BLOCKS] PUT cost of 200 writes/s, at the default or this sync_delay_ms and blocks_per_batch
+#   store-cost.sh small                      PUT cost of 16 KiB per sync, at the default settings
+#   store-cost.sh flushes DURABILITY         latency and PUTs of a 4 KiB write with a flush, by one writer and by 16
 #   store-cost.sh gc MIB                     garbage collection in a volume of this size; needs twice that in free space
 #
 # `gc` counts only bytes, which latency does not change, so its store is a directory.
@@ -13,19 +15,51 @@ write() { fio --name load --ioengine nbd --uri "nbd+unix:///vm?socket=$WORK/nbd.
 # metric PATTERN: the sum of the matching series.
 metric() { curl -fsS http://127.0.0.1:8080/metrics | awk "/^glidefs_$1/ { sum += \$2 } END { printf \"%.0f\n\", sum }"; }
 
-requests() {
-    local seconds=240 puts='store_requests_total.*(create|replace|list)' before
+puts() { metric 'store_requests_total.*(create|replace|list)'; }
+
+# start_with SETTINGS
+start_with() {
     start_store
     configure "servers.nbd.auto_create_size_gb = 1
-servers.nbd.sync_delay_ms = $1
-servers.nbd.blocks_per_batch = $2"
+$1"
     start_server
     write --rw write --size 4k
-    before="$(metric "$puts")"
-    write --rw randwrite --rate_iops 200 --time_based --runtime $seconds
+}
+
+# cost FIO_OPTION...: the PUTs of four minutes of this load.
+cost() {
+    local seconds=240 before syncs
+    glidefs export drain vm >&2
+    before="$(puts)" syncs="$(metric export_syncs_total)"
+    write --rw randwrite --time_based --runtime $seconds "$@"
     # At $0.005 per 1,000 requests, for 20% of 30 days.
-    jq -cn "($(metric "$puts") - $before) as \$puts | $(metric export_syncs_total) as \$syncs |
-        {\$puts, \$syncs, dollars_per_month: (\$puts / $seconds * 0.2 * 30 * 86400 * 0.005 / 1000)}"
+    jq -cn "($(puts) - $before) as \$puts | ($(metric export_syncs_total) - $syncs) as \$syncs |
+        {\$puts, \$syncs, puts_per_sync: (\$puts / \$syncs), dollars_per_month: (\$puts / $seconds * 0.2 * 30 * 86400 * 0.005 / 1000)}"
+}
+
+requests() {
+    start_with "${1:+servers.nbd.sync_delay_ms = $1
+servers.nbd.blocks_per_batch = $2}"
+    cost --rate_iops 200
+}
+
+# Four writes, and then a pause that outlasts their sync.
+small() {
+    start_with ''
+    cost --thinktime_blocks 4 --thinktime "${PAUSE:-9s}"
+}
+
+flushes() {
+    local writers before
+    start_with "servers.nbd.durability = \"$1\"
+servers.nbd.shared = true"
+    for writers in 1 16; do
+        before="$(puts)"
+        write --rw randwrite --fsync 1 --numjobs $writers --group_reporting --time_based --runtime 15 \
+            --output-format json --output "$WORK/fio.json"
+        jq -c ".jobs[0] | {writers: $writers, flushes_per_s: .write.iops, flush_ms: (.sync.lat_ns.percentile | map_values(. / 1e6) |
+            {p50: .[\"50.000000\"], p99: .[\"99.000000\"]}), puts_per_flush: (($(puts) - $before) / .write.total_ios)}" "$WORK/fio.json"
+    done
 }
 
 # The map's bytes are the uploads that are neither new nor repacked segments.
@@ -55,6 +89,6 @@ servers.nbd.grace_s = 3600" # An export that closes loses its counters.
 }
 
 case "${1:-}:$#" in
-    requests:3 | gc:2) "$@" ;;
-    *) fail 'usage: store-cost.sh requests DELAY_MS BLOCKS | gc MIB' ;;
+    requests:[13] | small:1 | flushes:2 | gc:2) "$@" ;;
+    *) fail 'usage: store-cost.sh requests [DELAY_MS BLOCKS] | small | flushes DURABILITY | gc MIB' ;;
 esac

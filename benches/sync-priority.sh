@@ -5,7 +5,9 @@
 # PARTS selects among these, and defaults to the first:
 #   table         each of ROWS on a new server, for RUN_S seconds from the start of the sync of a 1 GiB fill
 #   lag           the age of unpublished data under a 20 MB/s writer for LAG_S seconds, then a drain, with every core busy
+#   bulk          BULK_GIB of sequential writes and a flush, beside `qemu-nbd --cache=none`
 #   regressions   warm random reads with no sync; for the SSD, see `glidefs-bench --only "beside the disk"`
+# UPLOADS is `crc64` for a store that verifies that checksum, `sha256` for one that does not, or `https`, through nginx.
 # Figures are medians of ROUNDS rounds, and ratios are taken within a round. No GlideFS server exists while the control runs.
 # `outlasted` counts the rounds in which the fill's sync was still running at the end. Lower RUN_S if a short row has too few.
 # CPU time is per request, and includes the sync's work in the window.
@@ -13,7 +15,7 @@
 . "$(dirname "$0")/../tests/e2e/scenarios/faults.sh"
 shopt -s inherit_errexit
 export LC_ALL=C GLIDEFS_API=http://127.0.0.1:8080
-ROUNDS=${ROUNDS:-3} RUN_S=${RUN_S:-2} LAG_S=${LAG_S:-60}
+ROUNDS=${ROUNDS:-3} RUN_S=${RUN_S:-2} LAG_S=${LAG_S:-60} BULK_GIB=${BULK_GIB:-8} UPLOADS=${UPLOADS:-crc64}
 declare -A LOADS=(
     [read]='--rw=randread --iodepth=64'
     [mix]='--rw=randrw --rwmixread=70 --iodepth=64'
@@ -33,6 +35,26 @@ bench_table() {
 }
 
 bench_regressions() { compare warm-read drain_and_warm; }
+
+bench_bulk() {
+    local round index control before options=(--rw=write --bs=1M --iodepth=8 --size="${BULK_GIB}G" --end_fsync=1 --refill_buffers --buffer_compress_percentage=50)
+    for ((round = 0; round < ROUNDS; round++)); do
+        truncate -s "${BULK_GIB}G" direct.img
+        qemu-nbd --fork --persistent --pid-file="$WORK/direct.pid" --format=raw --cache=none --export-name=bench --socket="$WORK/direct.sock" direct.img
+        run_fio direct "${options[@]}"
+        control=$(<job.json)
+        kill "$(<direct.pid)"
+        rm direct.img
+        for index in "${!binaries[@]}"; do
+            SIZE_GIB=$BULK_GIB start_server "${binaries[index]}"
+            before=$(cpu_us)
+            run_fio glidefs "${options[@]}"
+            echo "[$(<job.json), $control, $before, $(cpu_us), $(metric syncs_total)]" >>"bulk.$index"
+            stop_server
+        done
+    done
+    for index in "${!binaries[@]}"; do report bulk "${binaries[index]}" <"bulk.$index"; done
+}
 
 bench_lag() {
     local binary core spinners writer started
@@ -94,7 +116,7 @@ start_server() {
     sync -f .
     "$1" run -c glidefs.toml >glidefs.log 2>&1 &
     server=$!
-    (PATIENCE=15 eventually glidefs export create bench 1) || fail "$(tail glidefs.log)"
+    (PATIENCE=15 eventually glidefs export create bench "${SIZE_GIB:-1}") || fail "$(tail glidefs.log)"
 }
 
 stop_server() {
@@ -148,12 +170,41 @@ drain_and_warm() {
     run_fio glidefs --rw=read --bs=1M --iodepth=8 --loops=2
 }
 
+start_tls_proxy() {
+    openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ca -keyout ca.key -out ca.pem 2>/dev/null
+    openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=store -addext subjectAltName=IP:192.0.2.254 \
+        -addext basicConstraints=CA:FALSE -CA ca.pem -CAkey ca.key -keyout store.key -out store.pem 2>/dev/null
+    cat >nginx.conf <<END
+daemon off; user root; pid $WORK/nginx.pid; events {}
+http {
+    access_log off; client_max_body_size 0; client_body_temp_path $WORK/body; proxy_temp_path $WORK/proxy;
+    server {
+        listen 192.0.2.254:9443 ssl; ssl_certificate $WORK/store.pem; ssl_certificate_key $WORK/store.key;
+        location / { proxy_pass $S3_ENDPOINT; proxy_http_version 1.1; proxy_request_buffering off; proxy_set_header Host \$http_host; }
+    }
+}
+END
+    nginx -e stderr -c "$WORK/nginx.conf" &
+    export AWS_ENDPOINT_URL=https://192.0.2.254:9443
+    CLIENT="aws.ca_bundle = '$WORK/ca.pem'"
+    eventually curl -s --cacert ca.pem "$AWS_ENDPOINT_URL"
+}
+
 paths=$(cd "$OLDPWD" && realpath -e "${@:-$BIN/glidefs}")
 mapfile -t binaries <<<"$paths"
 start_s3
+case $UPLOADS in
+    crc64) ;;
+    # A checksum setting of the user's turns the probe for CRC64 off.
+    sha256) CLIENT='aws.unsigned_payload = false' ;;
+    https) start_tls_proxy ;;
+    *) fail 'UPLOADS must be crc64, sha256 or https' ;;
+esac
 cat >glidefs.toml <<END
 cache = { dir = "$WORK/cache", disk_size_gb = 16 }
-storage = { url = "$STORE_URL", encryption_password = "a password for tests" }
+storage.url = "$STORE_URL"
+storage.encryption_password = "a password for tests"
+${CLIENT:-}
 servers.api.address = "127.0.0.1:8080"
 servers.nbd.unix_socket = "$WORK/glidefs.sock"
 END

@@ -1,11 +1,12 @@
 //! Node configuration, validated on load.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+use crate::hardware::PciAddress;
 use crate::model::{Labels, Name};
 use crate::paths;
 
@@ -87,8 +88,8 @@ pub struct FunctionsConfig {
     pub hypervisor: Option<crate::platform::Vmm>,
     /// Idle QEMU processes that wait for a cold start of any function.
     pub spare_processes: u8,
-    /// Countable devices that instances can reserve, such as `{ gpu = 2 }`.
-    pub devices: std::collections::BTreeMap<Name, u32>,
+    /// Counts that instances can reserve, such as `{ licence = 2 }`. Only those in `[devices]` reach a guest.
+    pub devices: BTreeMap<Name, u32>,
 }
 
 impl Default for FunctionsConfig {
@@ -217,6 +218,33 @@ impl CacheConfig {
     }
 }
 
+/// The tables of the configuration file for which [`Config`], a released type, cannot gain a field.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct HostConfig {
+    pub cache: CacheConfig,
+    /// The PCI devices that guests can get, by a name such as `gpu`. Devices with one name are interchangeable.
+    pub devices: BTreeMap<Name, Vec<PciAddress>>,
+}
+
+impl HostConfig {
+    fn check(&self, functions: &FunctionsConfig) -> Result<(), &'static str> {
+        let addresses = self.devices.values().flatten();
+        if BTreeSet::from_iter(addresses.clone()).len() < addresses.count() {
+            return Err("[devices] lists an address twice");
+        }
+        if self
+            .devices
+            .keys()
+            .any(|it| functions.devices.contains_key(it))
+        {
+            return Err("a name in [devices] is also in `functions.devices`; remove it there");
+        }
+        self.cache.check()
+    }
+}
+
 /// Hypervisor settings.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -298,21 +326,26 @@ impl Config {
         Self::read_with_cache(path).map(|(config, _)| config)
     }
 
-    /// Like [`Self::read`], and also returns the `[cache]` table, for which this released type cannot gain a field.
+    /// Like [`Self::read`], and also returns the `[cache]` table.
     pub fn read_with_cache(path: &Path) -> Result<(Self, CacheConfig), ConfigError> {
+        Self::read_with_host(path).map(|(config, host)| (config, host.cache))
+    }
+
+    /// Like [`Self::read`], and also returns the other tables.
+    pub fn read_with_host(path: &Path) -> Result<(Self, HostConfig), ConfigError> {
         let wrong = |why: String| ConfigError {
             file: path.display().to_string(),
             why,
         };
         let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
-        let (mut config, cache) = parse(&text).map_err(|mut error| {
+        let (mut config, host) = parse(&text).map_err(|mut error| {
             error.set_input(Some(&text));
             wrong(error.to_string())
         })?;
         config
             .raft
             .check()
-            .and(cache.check())
+            .and(host.check(&config.functions))
             .map_err(|why| wrong(why.to_owned()))?;
         if config.maintenance_window_s > 86_400 {
             return Err(wrong(
@@ -357,7 +390,7 @@ impl Config {
             let why = "`listen` requires a store that all nodes share; set `glidefs.store`, for example \"s3://bucket/prefix\"";
             return Err(wrong(why.to_owned()));
         }
-        Ok((config, cache))
+        Ok((config, host))
     }
 
     fn expand_paths(&mut self) -> Result<(), String> {
@@ -390,19 +423,13 @@ impl Config {
     }
 }
 
-fn parse(text: &str) -> Result<(Config, CacheConfig), toml::de::Error> {
+fn parse(text: &str) -> Result<(Config, HostConfig), toml::de::Error> {
     let mut root = toml::de::DeTable::parse(text)?;
-    let cache = root
-        .get_mut()
-        .remove("cache")
-        .map(toml::de::ValueDeserializer::from);
-    Ok((
-        Config::deserialize(toml::Deserializer::from(root))?,
-        cache
-            .map(CacheConfig::deserialize)
-            .transpose()?
-            .unwrap_or_default(),
-    ))
+    let host = HostConfig::deserialize(toml::Deserializer::from(root.clone()))?;
+    for table in ["cache", "devices"] {
+        root.get_mut().remove(table);
+    }
+    Ok((Config::deserialize(toml::Deserializer::from(root))?, host))
 }
 
 #[cfg(test)]
@@ -418,7 +445,11 @@ mod tests {
     #[test]
     fn the_cache_table_is_read_and_checked() {
         assert_eq!(
-            parse("[cache]\ndisk_size_gb = 500").unwrap().1.disk_size_gb,
+            parse("[cache]\ndisk_size_gb = 500")
+                .unwrap()
+                .1
+                .cache
+                .disk_size_gb,
             Some(500.0)
         );
         for (text, cause) in [

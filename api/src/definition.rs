@@ -12,6 +12,8 @@ use crate::model::{Name, VmSpec, WrittenVm};
 
 /// The settings are replicated to every node and kept in memory.
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
+/// The PCI devices that one guest can get. Their ports share one slot.
+pub const PCI_DEVICES_MAX: u32 = 8;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "WrittenVm")]
@@ -66,6 +68,9 @@ pub struct VmSettings {
     /// The class of the VM's disks, except for volumes that have their own: `glidefs` or `replicated`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub storage_class: Option<crate::storage::Class>,
+    /// `store`, if the class is `replicated` and flushes wait for the object store. `storage_class = "durable"` sets both.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub storage_pool: Option<Name>,
     /// Environment variables whose values are these secrets.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Name>,
@@ -89,6 +94,9 @@ pub struct VmSettings {
     /// A change applies at once, without a restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress: Option<Box<crate::egress::Egress>>,
+    /// How many of its node's PCI devices the VM gets, by their name in the node's `[devices]` table.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<Name, u32>,
 }
 
 /// A directory that the guest mounts over virtiofs.
@@ -238,6 +246,14 @@ impl VmDefinition {
 }
 
 impl VmSettings {
+    /// The class that was chosen for the VM's disks, if any.
+    pub fn backing(&self) -> Option<crate::storage::Backing> {
+        Some(crate::storage::Backing {
+            class: self.storage_class?,
+            pool: self.storage_pool.clone(),
+        })
+    }
+
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -330,7 +346,12 @@ impl VmSettings {
         require(
             self.storage_class.is_none_or(|it| it.is_glidefs()),
             "storage_class",
-            "must be glidefs or replicated; for rbd, attach a volume or use `blixard volume move`",
+            "must be glidefs, durable or replicated; for rbd, attach a volume or use `blixard volume move`",
+        )?;
+        require(
+            self.storage_pool.is_none() || self.backing().is_some_and(|it| it.is_durable()),
+            "storage_pool",
+            "must be `store`, with the class replicated; or set `storage_class = \"durable\"` instead",
         )?;
         require(
             self.env
@@ -412,9 +433,22 @@ impl VmSettings {
             "idle",
             "this VM cannot suspend; set `then = \"sleep\"`",
         )?;
+        require(
+            self.devices
+                .values()
+                .all(|it| (1..=PCI_DEVICES_MAX).contains(it))
+                && self.devices.values().sum::<u32>() <= PCI_DEVICES_MAX,
+            "devices",
+            "each count must be at least 1, and the total at most 8",
+        )?;
         if !self.uses_runner_driver() {
             return Ok(());
         }
+        require(
+            self.devices.is_empty(),
+            "devices",
+            "need QEMU without a flake",
+        )?;
         require(
             spec.cpus <= self.vmm().cpus_max(),
             "cpus",

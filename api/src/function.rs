@@ -70,7 +70,7 @@ pub struct FunctionSpec {
     #[serde(deserialize_with = "crate::model::labels")]
     #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub near: Labels,
-    /// Each instance reserves these of its node's devices.
+    /// Each instance reserves these of its node's devices. It boots with those that the node passes through.
     pub devices: BTreeMap<Name, u32>,
     /// `[HOST][:PORT][/PATH]`: creates an ingress with the function's name.
     pub http: Option<String>,

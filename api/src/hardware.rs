@@ -1,10 +1,11 @@
 //! The machine types and CPUs that a node can provide.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::definition::Hardware;
+use crate::model::Name;
 
 /// A message names at most this many CPU features.
 const NAMED_MAX: usize = 5;
@@ -21,6 +22,9 @@ pub struct Abilities {
     pub missing_features: BTreeSet<String>,
     /// The named models that the CPU can provide in full.
     pub cpu_models: BTreeSet<String>,
+    /// How many PCI devices of each name the node can pass through.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<Name, u32>,
 }
 
 /// The CPU that the model `host` gives a guest.
@@ -75,5 +79,37 @@ impl Abilities {
     /// Whether the model shows the guest all that the host's CPU has.
     pub fn is_pass_through(model: &str) -> bool {
         matches!(model, "host" | "max")
+    }
+}
+
+/// The address of a PCI function, such as `0000:01:00.0`. It may be written as `lspci` prints it, without the domain.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub struct PciAddress(String);
+
+impl PciAddress {
+    /// The name of its directory in sysfs.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl TryFrom<String> for PciAddress {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let domain = if text.len() == "01:00.0".len() {
+            "0000:"
+        } else {
+            ""
+        };
+        let address = format!("{domain}{}", text.to_ascii_lowercase());
+        let shape = address.replace(|it: char| it.is_ascii_hexdigit(), "0");
+        match shape == "0000:00:00.0" {
+            true => Ok(Self(address)),
+            false => Err(format!(
+                "`{text}` is not a PCI address such as 0000:01:00.0; see `lspci -D`"
+            )),
+        }
     }
 }

@@ -455,7 +455,8 @@ pub(crate) struct WrittenVm {
     runner: Option<String>,
     #[serde(default)]
     shares: Vec<crate::definition::Share>,
-    storage_class: Option<crate::storage::Class>,
+    storage_class: Option<String>,
+    storage_pool: Option<Name>,
     #[serde(default)]
     secrets: BTreeMap<String, Name>,
     failover: Option<crate::failover::Failover>,
@@ -468,6 +469,8 @@ pub(crate) struct WrittenVm {
     #[serde(default)]
     udp_ports: Vec<Port>,
     egress: Option<Box<crate::egress::Egress>>,
+    #[serde(default)]
+    devices: BTreeMap<Name, u32>,
 }
 
 impl WrittenVm {
@@ -585,6 +588,11 @@ impl TryFrom<WrittenVm> for VmDefinition {
             stop_wait_s: written.stop_wait_s,
             disks: written.disks,
         };
+        let (storage_class, storage_pool) =
+            crate::storage::class_and_pool(written.storage_class.as_deref(), written.storage_pool)
+                .map_err(|_unknown| {
+                    Invalid::new("storage_class", "must be glidefs, durable or replicated")
+                })?;
         let settings = Box::new(VmSettings {
             network: written.network,
             bandwidth_mbit: written.bandwidth_mbit,
@@ -601,7 +609,8 @@ impl TryFrom<WrittenVm> for VmDefinition {
             architecture: written.architecture,
             runner: written.runner,
             shares: written.shares,
-            storage_class: written.storage_class,
+            storage_class,
+            storage_pool,
             secrets: written.secrets,
             failover: written.failover,
             args: written.args,
@@ -610,6 +619,7 @@ impl TryFrom<WrittenVm> for VmDefinition {
             mounts: written.mounts,
             udp_ports: written.udp_ports,
             egress: written.egress,
+            devices: written.devices,
         });
         let definition = Self { spec, settings };
         definition.check().map(|()| definition)

@@ -201,6 +201,8 @@ impl VmSettings {
             Some("a microvm.nix VM".to_owned())
         } else if !self.shares.is_empty() {
             Some("a VM with shares".to_owned())
+        } else if !self.devices.is_empty() {
+            Some("a VM with PCI devices".to_owned())
         } else {
             (!capable.contains(&self.vmm())).then(|| format!("a VM on {}", self.vmm()))
         }

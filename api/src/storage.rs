@@ -52,8 +52,79 @@ impl FromStr for Class {
 #[serde(deny_unknown_fields)]
 pub struct Backing {
     pub class: Class,
-    /// Only for `rbd`.
+    /// For `rbd`, the Ceph pool. For `replicated`, `store` makes flushes wait for the object store instead of Ceph.
     pub pool: Option<Name>,
+}
+
+/// The pool of a `replicated` volume that needs no Ceph. `durable` is the name of this combination.
+pub const STORE_POOL: &str = "store";
+
+impl Backing {
+    /// Whether flushes wait for the object store.
+    pub fn is_durable(&self) -> bool {
+        self.class == Class::Replicated
+            && self
+                .pool
+                .as_ref()
+                .is_some_and(|it| it.as_str() == STORE_POOL)
+    }
+
+    pub fn needs_ceph(&self) -> bool {
+        self.class != Class::Glidefs && !self.is_durable()
+    }
+
+    /// The pool of an `rbd` volume.
+    pub fn rbd_pool(self) -> Option<Name> {
+        self.pool.filter(|_| self.class == Class::Rbd)
+    }
+}
+
+/// The name of its class, without the pool of an `rbd` volume.
+impl fmt::Display for Backing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_durable() {
+            f.write_str("durable")
+        } else {
+            self.class.fmt(f)
+        }
+    }
+}
+
+/// Parses the name of a class.
+impl FromStr for Backing {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text.eq_ignore_ascii_case("durable") {
+            return Ok(Self {
+                class: Class::Replicated,
+                pool: STORE_POOL.parse().ok(),
+            });
+        }
+        let class = text
+            .parse()
+            .map_err(|_unknown| "use glidefs, durable, replicated, rbd or cephfs")?;
+        Ok(Self { class, pool: None })
+    }
+}
+
+/// Reads the keys for a class and a pool, in which the class may be `durable`.
+pub(crate) fn class_and_pool(
+    class: Option<&str>,
+    pool: Option<Name>,
+) -> Result<(Option<Class>, Option<Name>), String> {
+    let Some(name) = class else {
+        return Ok((None, pool));
+    };
+    let named: Backing = name
+        .parse()
+        .map_err(|hint| format!("unknown class `{name}`; {hint}"))?;
+    match (named.pool, pool) {
+        (Some(implied), Some(pool)) if implied != pool => {
+            Err("the class durable takes no pool".to_owned())
+        }
+        (implied, pool) => Ok((Some(named.class), pool.or(implied))),
+    }
 }
 
 /// A volume to create.
@@ -62,7 +133,7 @@ pub struct Backing {
 pub struct VolumeSpec {
     #[serde(flatten)]
     pub disk: DiskSpec,
-    /// The default is the class of the source, or `glidefs`.
+    /// The default is the class of the source, or `glidefs`. `durable` stands for `replicated` with the pool `store`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub class: Option<Class>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -76,9 +147,14 @@ impl TryFrom<serde_json::Map<String, serde_json::Value>> for VolumeSpec {
     fn try_from(
         mut fields: serde_json::Map<String, serde_json::Value>,
     ) -> Result<Self, Self::Error> {
+        let class: Option<String> =
+            serde_json::from_value(fields.remove("class").unwrap_or_default())?;
+        let pool = serde_json::from_value(fields.remove("pool").unwrap_or_default())?;
+        let (class, pool) =
+            class_and_pool(class.as_deref(), pool).map_err(serde::de::Error::custom)?;
         Ok(Self {
-            class: serde_json::from_value(fields.remove("class").unwrap_or_default())?,
-            pool: serde_json::from_value(fields.remove("pool").unwrap_or_default())?,
+            class,
+            pool,
             disk: serde_json::from_value(fields.into())?,
         })
     }

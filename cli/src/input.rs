@@ -239,6 +239,14 @@ pub(crate) fn share(text: &str) -> Result<blixard_api::definition::Share, String
     })
 }
 
+pub(crate) fn device(text: &str) -> Result<(Name, u32), String> {
+    let (name, count) = text.split_once('=').unwrap_or((text, "1"));
+    name.parse()
+        .ok()
+        .zip(count.parse().ok())
+        .ok_or_else(|| "use a name from a node's [devices] table, such as gpu or gpu=2".to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -150,6 +150,7 @@ impl Api {
             .route("/api/exports/{name}/space", get(placement::space))
             .route("/api/confirm", post(leases::confirm_all))
             .route("/api/cache", get(placement::list_cached))
+            .route("/api/formats", routing::put(placement::allow_formats))
             .route("/api/journals", get(placement::list_journals))
             .route(
                 "/api/exports/{name}/durability",

@@ -404,6 +404,7 @@ impl<W: World> Export<W> {
             return Ok(());
         };
         let failures = self.orders.failures();
+        let _draining = self.orders.draining();
         self.orders.drain(target);
         loop {
             let news = self.orders.news.notified();
@@ -411,6 +412,7 @@ impl<W: World> Export<W> {
                 .local_state()
                 .is_none_or(|local| local.published >= target)
                 && !self.is_pending_fork()
+                && !self.must_spill()
             {
                 return Ok(());
             }
@@ -422,6 +424,14 @@ impl<W: World> Export<W> {
             }
             news.await;
         }
+    }
+
+    /// Whether a drain waits for a root without inline segments.
+    pub(crate) fn must_spill(&self) -> bool {
+        self.orders.is_draining()
+            && self.role() == Role::ReadWrite
+            && self.orders.halted().is_none()
+            && self.frames.volume().is_some_and(|it| it.has_inline())
     }
 
     /// The reason why the export can no longer publish, if any.

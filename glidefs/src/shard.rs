@@ -162,6 +162,11 @@ impl<W: World> Shard<W> {
         Self::open_with_journal(world, store, config, JournalConfig::default()).await
     }
 
+    /// Applies to the syncs that begin from now on.
+    pub fn set_sync_options(&self, options: crate::export::context::SyncOptions) {
+        self.exports().context().sync_options.set(options);
+    }
+
     /// Like [`Self::open`], for a node that can serve volumes with `ceph` durability.
     pub async fn open_with_journal(
         world: W,
@@ -210,6 +215,8 @@ impl<W: World> Shard<W> {
             flights: Rc::default(),
             warming: Semaphore::new(WARM_READS_MAX),
             retaining: Semaphore::new(1),
+            sync_options: Cell::default(),
+            placed_root_format: Cell::new(0),
             replaying: Semaphore::new(crate::export::journal::REPLAYS_MAX),
             journal,
             residency: Residency::default(),

@@ -107,6 +107,12 @@ impl Switchboard {
             Request::Placement(PlacementRequest::ListCached(reply)) => {
                 send(reply, self.cached().await);
             }
+            Request::Placement(PlacementRequest::AllowFormats(formats, reply)) => {
+                let shards = self.all(|reply| {
+                    Request::Placement(PlacementRequest::AllowFormats(formats, reply))
+                });
+                send(reply, shards.await.map(|it| it[0]));
+            }
             Request::Placement(PlacementRequest::ListJournals(reply)) => {
                 let shards =
                     self.all(|reply| Request::Placement(PlacementRequest::ListJournals(reply)));

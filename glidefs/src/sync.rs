@@ -14,6 +14,7 @@
 
 pub(crate) mod attempt;
 mod fork;
+mod inline;
 pub(crate) mod maintenance;
 mod member;
 pub mod plan;
@@ -424,6 +425,7 @@ impl<W: World> Syncer<W> {
         if self.export().role() != Role::Leaving {
             for member in &self.members {
                 member.export.orders.news.notify_waiters();
+                member.spill_in_background();
                 maintenance::after_publish(&self.context, &member.export);
             }
             return Task::GoesOn;

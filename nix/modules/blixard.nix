@@ -93,6 +93,7 @@ in
       ports_on = nullable types.str "Bind address for forwarded ports, services and the ingress.";
       labels = nullable (types.attrsOf types.str) "Labels by which VMs select this node.";
       taints = nullable (types.listOf types.str) "Taints that a VM must tolerate to run here.";
+      devices = nullable (types.attrsOf (types.listOf types.str)) "PCI addresses that guests can get, by a name such as `gpu`. Bind them to vfio-pci.";
       reserve_mb = nullable types.ints.unsigned "Memory reserved for the host.";
       maintenance_window_s = nullable (types.ints.between 0 86400) "How long the node keeps its VMs after a clean stop.";
       uefi_firmware = withDefault (types.nullOr types.str) "${pkgs.OVMF.fd}/FV/OVMF.fd" "OVMF file for UEFI guests.";
@@ -139,7 +140,7 @@ in
         spare_processes = nullable types.ints.unsigned "Hypervisor processes started ahead of demand. Defaults to 1.";
         lambda_listen = nullable socketAddress "IP and port of the Lambda endpoint.";
         cache_mb = nullable types.ints.unsigned "Disk space for function snapshots on a node without FUSE.";
-        devices = nullable (types.attrsOf types.ints.unsigned) "Countable devices that instances can reserve.";
+        devices = nullable (types.attrsOf types.ints.unsigned) "Counts that instances can reserve, without a device in the guest.";
       };
     };
   };

@@ -132,7 +132,8 @@ in
         auto_create_size_gb = nullable size "Size of the export that connecting to a new name creates.";
         blocks_per_batch = nullable (types.ints.between 1 1000) "Segment size in 128 KiB blocks.";
         sync_delay_ms = nullable (types.ints.between 1 3600000) "Delay before uploading.";
-        durability = nullable (types.enum [ "local" "ceph" ]) "With `ceph`, flushed writes survive the loss of the node.";
+        durability = nullable (types.enum [ "local" "store" "ceph" ]) "With `store` or `ceph`, flushed writes survive the loss of the node.";
+        inline_small_syncs = nullable types.bool "Publish a small sync with one request.";
         shared = nullable types.bool "Allow several writing clients.";
         prepare_on_connect = nullable types.bool "Prepare a volume that another node owns when a client connects.";
         grace_s = nullable (types.ints.between 0 86400) "Delay between the last disconnect and releasing the export.";

@@ -58,7 +58,7 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
       storage = { url = "file://${work}/store"; compression = "zstd"; };
       servers.nbd = {
         address = "127.0.0.1:10809"; auto_create_size_gb = 1; blocks_per_batch = 10; sync_delay_ms = 100; shared = false;
-        prepare_on_connect = false; grace_s = 1; read_wait_s = 1; spin_us = 0; guest_users_from = 1879048193;
+        prepare_on_connect = false; inline_small_syncs = true; grace_s = 1; read_wait_s = 1; spin_us = 0; guest_users_from = 1879048193;
         iops_max = 1000; bytes_per_s_max = 1000000; burst_ms = 100;
       };
       aws = {
@@ -85,7 +85,7 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
     firewall = { openCluster = true; openLambda = true; };
     settings = {
       name = "external"; data_dir = "${work}/external"; listen = "127.0.0.1:7443"; address = "127.0.0.1:7443";
-      ports_on = "127.0.0.1"; labels.zone = "a"; taints = [ "gpu" ]; reserve_mb = 512;
+      ports_on = "127.0.0.1"; labels.zone = "a"; taints = [ "gpu" ]; reserve_mb = 512; devices.fpga = [ "ffff:01:00.0" ];
       maintenance_window_s = 0; uefi_firmware = "${work}/\"quoted\".fd";
       api.listen = "127.0.0.1:8443";
       raft = { heartbeat_ms = 50; election_min_ms = 200; election_max_ms = 400; };

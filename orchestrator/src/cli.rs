@@ -116,10 +116,10 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         std::env::consts::ARCH
     );
     raise_files_max();
-    let (mut config, cache) = arguments
+    let (mut config, host) = arguments
         .config
         .as_deref()
-        .map(Config::read_with_cache)
+        .map(Config::read_with_host)
         .transpose()?
         .unwrap_or_default();
     if let Some(data) = arguments.data {
@@ -143,7 +143,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         .enable_all()
         .thread_stack_size(8 << 20)
         .build()?;
-    let running = daemon::run_with_cache(config, cache, invitation, |socket| {
+    let running = daemon::run_on_host(config, host, invitation, |socket| {
         eprintln!(
             "This node is ready. Connect with `blixard --socket {}`.",
             socket.display()

@@ -13,8 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use blixard_api::client::{Address, Client, Dial};
-use blixard_api::config::CacheConfig;
-use blixard_api::config::Config;
+use blixard_api::config::{CacheConfig, Config, HostConfig};
 use blixard_api::model::{Name, Resources, is_plain_label};
 #[doc(hidden)]
 pub use blixard_api::paths::SOCKET;
@@ -47,6 +46,7 @@ use orchestrator_vmm::drivers;
 use orchestrator_vmm::drivers::NodeFencing;
 use orchestrator_vmm::qemu;
 use orchestrator_vmm::qemu::{Accelerator, Qemu};
+use orchestrator_vmm::vfio::PciDevices;
 use orchestrator_vmm::{Fencing as _, Hypervisor as _};
 
 /// Lower bound of the default memory reserve for everything other than VMs.
@@ -85,12 +85,12 @@ pub async fn run(
     invitation: Option<Invitation>,
     ready: impl FnOnce(&Path),
 ) -> Result<(), NodeError> {
-    run_with_cache(config, CacheConfig::default(), invitation, ready).await
+    run_on_host(config, HostConfig::default(), invitation, ready).await
 }
 
-pub(crate) async fn run_with_cache(
+pub(crate) async fn run_on_host(
     mut config: Config,
-    cache: CacheConfig,
+    host: HostConfig,
     invitation: Option<Invitation>,
     ready: impl FnOnce(&Path),
 ) -> Result<(), NodeError> {
@@ -108,8 +108,12 @@ pub(crate) async fn run_with_cache(
         refuse_if_left(&folders.data)?;
         listen_on_tailnet(&mut config).await?;
         let glidefs;
-        (glidefs, own) = disks(&config, cache, &folders).await?;
-        come_in(&config, &folders, stored, invitation, glidefs).await
+        (glidefs, own) = disks(&config, host.cache, &folders).await?;
+        let pci = PciDevices::new(host.devices);
+        for problem in pci.problems() {
+            tracing::warn!("guests cannot get the PCI device {problem}");
+        }
+        come_in(&config, &folders, stored, invitation, glidefs, pci).await
     };
     let node = opened
         .await
@@ -428,6 +432,7 @@ async fn come_in(
     stored: Stored,
     invitation: Option<Invitation>,
     disks: GlideFs,
+    pci: PciDevices,
 ) -> Result<Node, NodeError> {
     let data = &folders.data;
     let identity = identity(config, data, &stored, invitation.as_ref()).await?;
@@ -450,7 +455,7 @@ async fn come_in(
         identity,
         address: None,
     };
-    let mut node = parts.assemble(config, data).await?;
+    let mut node = parts.assemble(config, data, pci).await?;
     if let Some(shown) = &shown {
         open_the_door(config, &mut node, shown).await?;
     }

@@ -541,6 +541,10 @@ fn is_called_pure(text: &str) -> bool {
 fn impure(text: &str) -> Option<&'static str> {
     let code = text.split("#[cfg(test)]\nmod tests {").next();
     let code = code_of(code.expect("split gives at least one part"));
+    // These variants name a setting, and not the trait.
+    let code = code
+        .replace("DurabilityLevel::Store", "")
+        .replace("DurabilitySetting::Store", "");
     let words: BTreeSet<&str> = words(&code).collect();
     IMPURE.into_iter().find(|word| words.contains(word))
 }

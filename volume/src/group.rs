@@ -25,11 +25,13 @@ use super::{RootView, VolumeError};
 use crate::crypto::keys::Secret;
 use crate::format::envelope::Envelope;
 use crate::format::name::VolumeName;
-use crate::format::root::{GroupRef, Home, Root, Snapshot, State, Stored, TAIL_SEGMENTS_MAX};
+use crate::format::root::{
+    FORMAT_DURABILITY, FORMAT_INLINE, GroupRef, Home, Root, Snapshot, State, Stored,
+    TAIL_SEGMENTS_MAX,
+};
 
 pub(crate) const FORMAT: u16 = 1;
-/// The format of a group in which a member has a durability setting. Each root's setting follows the body.
-const FORMAT_DURABILITY: u16 = 3;
+
 /// Key prefix of all group objects.
 pub(crate) const GROUPS: &str = "groups/";
 pub const GROUP_MEMBERS_MIN: usize = 2;
@@ -40,7 +42,7 @@ pub(crate) const GROWTH_BYTES_MAX: usize = 2 << 20;
 
 pub(crate) const ENVELOPE: Envelope = Envelope {
     magic: *b"GLIDGRUP",
-    known: FORMAT_DURABILITY,
+    known: FORMAT_INLINE,
     body_bytes_max: 4 << 20,
 };
 
@@ -125,6 +127,7 @@ pub(crate) fn tail_segments_max(members: usize) -> usize {
 impl Group {
     /// Encodes the root. An oversized body is a caller error, detected before anything is sent.
     pub(crate) fn encode(&self, mac_key: Option<&Secret>) -> Result<Vec<u8>, VolumeError> {
+        self.roots().for_each(Root::assert_snapshots_are_stored);
         let body = self.body();
         if body.len() > ENVELOPE.body_bytes_max {
             return Err(VolumeError::Invalid(format!(
@@ -137,22 +140,22 @@ impl Group {
         Ok(ENVELOPE.seal(self.format(), &body, mac_key))
     }
 
-    fn format(&self) -> u16 {
-        match self.roots().any(|root| root.durability.is_some()) {
-            true => FORMAT_DURABILITY,
-            false => FORMAT,
-        }
+    /// That of its newest member root. Each root's extension follows the body.
+    pub(crate) fn format(&self) -> u16 {
+        self.roots()
+            .map(Root::format)
+            .filter(|it| *it >= FORMAT_DURABILITY)
+            .max()
+            .unwrap_or(FORMAT)
     }
 
     fn body(&self) -> Vec<u8> {
-        let mut body = postcard::to_stdvec(self).expect("plain data always encodes");
-        if self.format() == FORMAT_DURABILITY {
-            for root in self.roots() {
-                body.extend(
-                    postcard::to_stdvec(&root.durability).expect("plain data always encodes"),
-                );
-            }
-        }
+        let (mut body, format) = (
+            postcard::to_stdvec(self).expect("plain data always encodes"),
+            self.format(),
+        );
+        self.roots()
+            .for_each(|it| it.encode_extension(format, &mut body));
         body
     }
 
@@ -187,10 +190,10 @@ impl Group {
         let undecodable = |_| damaged("its body does not decode");
         let (mut group, mut rest) =
             postcard::take_from_bytes::<Self>(letter.body).map_err(undecodable)?;
-        if letter.format == FORMAT_DURABILITY {
-            for root in group.members.iter_mut().filter_map(|it| it.root.as_mut()) {
-                (root.durability, rest) = postcard::take_from_bytes(rest).map_err(undecodable)?;
-            }
+        for root in group.members.iter_mut().filter_map(|it| it.root.as_mut()) {
+            rest = root
+                .decode_extension(letter.format, rest)
+                .ok_or_else(|| damaged("its body does not decode"))?;
         }
         if group.format() != letter.format {
             return Err(damaged("its format does not match its contents"));

@@ -19,6 +19,16 @@ pub enum Durability {
     Ceph(Option<Session>),
 }
 
+/// [`Durability`] with the settings that came after it. The order of the variants is part of the stored format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum DurabilitySetting {
+    Local,
+    Ceph(Option<Session>),
+    /// A flush waits for a publish.
+    Store,
+}
+
 /// One uninterrupted run of journal writes by one process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
@@ -44,14 +54,45 @@ impl Durability {
     }
 }
 
+impl DurabilitySetting {
+    pub(crate) fn without_session(self) -> Self {
+        match self {
+            Self::Ceph(_) => Self::Ceph(None),
+            Self::Local | Self::Store => self,
+        }
+    }
+}
+
+impl From<Durability> for DurabilitySetting {
+    fn from(durability: Durability) -> Self {
+        match durability {
+            Durability::Local => Self::Local,
+            Durability::Ceph(session) => Self::Ceph(session),
+        }
+    }
+}
+
 impl<W: World> Volume<W> {
+    /// `store` durability has no journal, and shows as `Local`.
     pub fn durability(&self) -> Option<Durability> {
+        self.durability_setting().map(|it| match it {
+            DurabilitySetting::Local | DurabilitySetting::Store => Durability::Local,
+            DurabilitySetting::Ceph(session) => Durability::Ceph(session),
+        })
+    }
+
+    pub fn durability_setting(&self) -> Option<DurabilitySetting> {
         self.inner.state.borrow().stored.root.durability
     }
 
-    /// Sets the durability that later publishes write into the root.
+    /// Like [`Self::stage_durability_setting`].
     pub fn stage_durability(&self, durability: Option<Durability>) {
-        self.inner.staged_durability.set(Some(durability));
+        self.stage_durability_setting(durability.map(Into::into));
+    }
+
+    /// Sets the durability that later publishes write into the root.
+    pub fn stage_durability_setting(&self, setting: Option<DurabilitySetting>) {
+        self.inner.staged_durability.set(Some(setting));
     }
 
     pub fn journal_codec(&self, session: Session) -> Codec {

@@ -26,6 +26,7 @@ mod format;
 pub mod fuzz;
 mod gc;
 mod group;
+mod inline;
 pub mod journal;
 mod lineage;
 mod map;
@@ -80,7 +81,7 @@ pub use format::boot::{BOOT_BYTES_MAX, BootBuilder, BootExtent, BootIndex, BootP
 pub use format::compression::Compression;
 pub use format::limits::{BURST_MS_DEFAULT, BURST_MS_MAX, BYTES_PER_S_MIN, Limits};
 pub use format::name::VolumeName;
-pub use format::root::SNAPSHOTS_MAX;
+pub use format::root::{FORMAT_INLINE, SNAPSHOTS_MAX};
 pub use format::segment::{SEGMENT_BYTES_MAX, SEGMENT_ENTRIES_MAX};
 pub use gc::audit::Audit;
 pub use gc::collect::{Collected, Deletes};
@@ -233,7 +234,8 @@ struct Inner<W: World> {
     frame_reads: Cell<u64>,
     offline: map::offline::Saved,
     /// If set, replaces the root's durability at each publish.
-    staged_durability: Cell<Option<Option<journal::Durability>>>,
+    staged_durability: Cell<Option<Option<journal::DurabilitySetting>>>,
+    inlining: inline::Inlining,
 }
 
 /// Newly allocated object names.
@@ -338,6 +340,8 @@ pub enum FrameContent {
 pub struct Uploaded {
     reference: ObjectRef,
     extents: Rc<[Extent]>,
+    /// Set if the segment is only sealed, to be published inline.
+    body: Option<Bytes>,
 }
 
 impl Uploaded {
@@ -419,6 +423,7 @@ impl<W: World> Volume<W> {
             frame_reads: Cell::new(0),
             offline: map::offline::Saved::default(),
             staged_durability: Cell::new(None),
+            inlining: inline::Inlining::default(),
         };
         Self {
             inner: Rc::new(inner),
@@ -471,7 +476,9 @@ impl<W: World> Volume<W> {
     /// Whether map edits or flattening results await the next publish.
     pub fn has_edits(&self) -> bool {
         let state = self.inner.state.borrow();
-        !state.edits.is_empty() || state.flattening.has_news()
+        !state.edits.is_empty()
+            || state.flattening.has_news()
+            || inline::inherits_inline(&state.stored.root)
     }
 
     #[cfg(test)]
@@ -641,6 +648,7 @@ impl<W: World> Volume<W> {
         Ok(Uploaded {
             reference: sealed.reference,
             extents: sealed.extents.into(),
+            body: None,
         })
     }
 
@@ -655,6 +663,7 @@ impl<W: World> Volume<W> {
             bucket: self.inner.bucket.clone(),
             volumes: Rc::clone(&now.volumes),
             cache: self.inner.cache.get().cloned(),
+            inline: now.stored.root.content.inline.clone(),
         }
     }
 

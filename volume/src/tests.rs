@@ -15,6 +15,7 @@ mod forks;
 mod golden;
 mod group_forks;
 mod groups;
+mod inline;
 mod levels;
 mod outcomes;
 mod parsers;

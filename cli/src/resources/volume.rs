@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 
 use blixard_api::model::Name;
 use blixard_api::resources::{Done, Snapshot};
-use blixard_api::storage::Class;
+use blixard_api::storage::{Backing, Class};
 use blixard_api::volume::{SnapshotAction, VolumePatch};
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -27,9 +27,9 @@ pub(crate) enum Command {
         /// Fork VOLUME, VOLUME@SNAPSHOT or image:IMAGE
         #[arg(long, value_name = "SOURCE")]
         from: Option<String>,
-        /// glidefs, replicated, rbd or cephfs [default: the source's, or glidefs]
+        /// glidefs, durable, replicated, rbd or cephfs [default: the source's, or glidefs]
         #[arg(long)]
-        class: Option<Class>,
+        class: Option<Backing>,
         /// The Ceph pool of an rbd volume
         #[arg(long)]
         pool: Option<Name>,
@@ -39,9 +39,9 @@ pub(crate) enum Command {
     Move {
         /// Volume name
         name: Name,
-        /// glidefs, replicated or rbd
+        /// glidefs, durable, replicated or rbd
         #[arg(long, required_unless_present = "pool")]
-        class: Option<Class>,
+        class: Option<Backing>,
         /// The Ceph pool, for the class rbd
         #[arg(long)]
         pool: Option<Name>,
@@ -144,7 +144,7 @@ impl Command {
                 class,
                 pool,
             } => {
-                let spec = json!({"name": name, "size_gb": size, "from": from, "class": class, "pool": pool});
+                let spec = json!({"name": name, "size_gb": size, "from": from, "class": class.map(|it| it.to_string()), "pool": pool});
                 return wait::with_progress(
                     "creating the volume",
                     VOLUME.create(context, &name, spec),
@@ -282,12 +282,16 @@ async fn snapshots(context: &Context, name: &Name, action: SnapshotAction) -> En
 async fn move_to(
     context: &Context,
     name: &Name,
-    class: Option<Class>,
+    class: Option<Backing>,
     pool: Option<Name>,
 ) -> Ended {
+    let class = class.unwrap_or(Backing {
+        class: Class::Rbd,
+        pool: None,
+    });
     let (path, target) = (
         format!("{}/{name}/move", VOLUME.path()),
-        json!({"class": class.unwrap_or(Class::Rbd), "pool": pool}),
+        json!({"class": class.class, "pool": pool.or(class.pool)}),
     );
     wait::with_progress(
         "copying the volume",

@@ -125,13 +125,13 @@ impl<'a> Export<'a> {
         self.call(Method::GET, "/space")
     }
 
-    pub fn durability(self) -> Call<DurabilityDocument> {
+    pub fn durability(self) -> Call<DurabilityStatus> {
         self.call(Method::GET, "/durability")
     }
 
-    pub fn set_durability(self, durability: DurabilityMode) -> Call<DurabilityDocument> {
+    pub fn set_durability(self, durability: DurabilityLevel) -> Call<DurabilityStatus> {
         self.call(Method::PUT, "/durability")
-            .with(&SetDurabilityDocument { durability })
+            .with(&SetDurability { durability })
     }
 
     pub fn renew_data_key(self, wanted: &RenewDataDocument) -> Call<DataKeyDocument> {

@@ -24,6 +24,11 @@ pub fn upgrade() -> Call<UpgradeDocument> {
     Call::new(Method::POST, "/api/upgrade")
 }
 
+/// Lets the volumes of an orchestrator have up to this root format, until the server restarts.
+pub fn allow_formats(root: u16) -> Call<FormatsDocument> {
+    Call::new(Method::PUT, "/api/formats").with(&FormatsDocument { root })
+}
+
 /// The exports that are open or cached on this node.
 pub fn exports() -> Call<Vec<ExportDocument>> {
     Call::new(Method::GET, "/api/exports")

@@ -5,8 +5,8 @@ use axum::extract::{Path, State};
 
 use super::{Answer, Api, Body, Name, parse};
 use crate::control::{
-    CachedDocument, ConfirmDocument, DurabilityDocument, ExportDocument, GuestDocument,
-    PlacementRequest, Reply, Request, SetDurabilityDocument, SpaceDocument,
+    CachedDocument, ConfirmDocument, DurabilityDocument, DurabilityStatus, ExportDocument,
+    FormatsDocument, GuestDocument, PlacementRequest, Reply, Request, SetDurability, SpaceDocument,
 };
 
 pub(super) async fn list_cached(State(api): State<Api>) -> Answer<Vec<CachedDocument>> {
@@ -51,10 +51,10 @@ pub(super) async fn admit_guest(
     .await
 }
 
-pub(super) async fn durability(State(api): State<Api>, name: Name) -> Answer<DurabilityDocument> {
+pub(super) async fn durability(State(api): State<Api>, name: Name) -> Answer<DurabilityStatus> {
     let Path(name) = name?;
     send(&api, |reply| {
-        PlacementRequest::Durability(name, None, reply)
+        PlacementRequest::DurabilityLevel(name, None, reply)
     })
     .await
 }
@@ -63,13 +63,18 @@ pub(super) async fn set_durability(
     State(api): State<Api>,
     name: Name,
     body: Body,
-) -> Answer<DurabilityDocument> {
+) -> Answer<DurabilityStatus> {
     let Path(name) = name?;
-    let wanted: SetDurabilityDocument = parse(&body?, "{\"durability\": \"ceph\"}")?;
+    let wanted: SetDurability = parse(&body?, "{\"durability\": \"ceph\"}")?;
     send(&api, |reply| {
-        PlacementRequest::Durability(name, Some(wanted.durability), reply)
+        PlacementRequest::DurabilityLevel(name, Some(wanted.durability), reply)
     })
     .await
+}
+
+pub(super) async fn allow_formats(State(api): State<Api>, body: Body) -> Answer<FormatsDocument> {
+    let formats = parse(&body?, "{\"root\": 4}")?;
+    send(&api, |reply| PlacementRequest::AllowFormats(formats, reply)).await
 }
 
 pub(super) async fn list_journals(State(api): State<Api>) -> Answer<Vec<DurabilityDocument>> {

@@ -4,11 +4,11 @@ use glidefs_client::Export;
 
 use super::Named;
 use super::client::request;
-use crate::control::DurabilityMode;
+use crate::control::DurabilityLevel;
 use crate::program::text::bytes_text;
 use crate::program::{Failure, output};
 
-pub(super) fn run(named: &Named, mode: Option<DurabilityMode>) -> Result<(), Failure> {
+pub(super) fn run(named: &Named, mode: Option<DurabilityLevel>) -> Result<(), Failure> {
     let export = Export::named(&named.name);
     let state = request(
         &named.remote,
@@ -16,16 +16,19 @@ pub(super) fn run(named: &Named, mode: Option<DurabilityMode>) -> Result<(), Fai
     )?;
     match (state.durability, &state.error) {
         _ if named.json => output::json(&state),
-        (DurabilityMode::Local, _) => {
+        (DurabilityLevel::Local, _) => {
             output::line("local: flushed writes survive a crash, but not the loss of this node");
         }
-        (DurabilityMode::Ceph, Some(error)) => output::line(format!(
+        (DurabilityLevel::Ceph, Some(error)) => output::line(format!(
             "ceph: flushes wait for a publish, because the journal is unavailable: {error}"
         )),
-        (DurabilityMode::Ceph, None) => output::line(format!(
+        (DurabilityLevel::Ceph, None) => output::line(format!(
             "ceph: flushed writes survive the loss of this node ({} in the journal)",
             bytes_text(state.journal_bytes)
         )),
+        _ => output::line(
+            "store: flushed writes survive the loss of this node, and each flush waits for the store",
+        ),
     }
     Ok(())
 }

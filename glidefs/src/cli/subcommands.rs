@@ -32,7 +32,7 @@ pub(super) enum ExportCommand {
         #[command(flatten)]
         named: Named,
         /// The new durability, which applies to the export's whole group
-        mode: Option<crate::control::DurabilityMode>,
+        mode: Option<crate::control::DurabilityLevel>,
     },
     /// Show how much of each volume is in this node's cache
     #[command(after_help = "Example:\n  glidefs export cached vm-alice")]

@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Deref;
 
+use glidefs_client::types::DurabilityLevel;
 use world::linux::RadosConfig;
 
 use super::cloud::CloudSettings;
 use super::{Config, ConfigError, Environment, Source, StoreAccess, TlsSettings};
 
 const DURABILITY: &str = "servers.nbd.durability";
+const INLINE_SMALL_SYNCS: &str = "servers.nbd.inline_small_syncs";
 const PREPARE_ON_CONNECT: &str = "servers.nbd.prepare_on_connect";
 
 /// [`Config`] plus the settings that it cannot hold. Programs construct `Config` and its parts with struct literals,
@@ -23,8 +25,11 @@ pub(crate) struct FullConfig {
     pub prepare_on_connect: bool,
     /// The Ceph pool for journals.
     pub journal: Option<RadosConfig>,
-    /// Volumes without a setting of their own get `ceph` durability.
-    pub journals_by_default: bool,
+    /// For volumes without a setting of their own.
+    pub durability: DurabilityLevel,
+    pub inline_small_syncs: bool,
+    /// `blocks_per_batch` is set, so no segment is larger.
+    pub has_segment_size: bool,
     pub cloud: CloudSettings,
     /// All TCP addresses for NBD.
     pub nbd_addresses: BTreeSet<SocketAddr>,
@@ -56,20 +61,9 @@ impl FullConfig {
                 ..StoreAccess::default()
             };
         }
-        let durability = source.string(DURABILITY);
-        match durability.as_deref() {
-            Some("ceph") if journal.is_none() => source.problem(
-                DURABILITY,
-                "needs a journal pool",
-                "set `pool` under [ceph]",
-            ),
-            None | Some("local" | "ceph") => {}
-            Some(_) => source.problem(
-                DURABILITY,
-                "is not a durability",
-                "use \"local\" or \"ceph\"",
-            ),
-        }
+        let durability = durability(&mut source, journal.as_ref());
+        let inline_small_syncs = source.boolean(INLINE_SMALL_SYNCS).unwrap_or(true);
+        let has_segment_size = source.has("servers.nbd.blocks_per_batch");
         let prepare_on_connect = source.boolean(PREPARE_ON_CONNECT).unwrap_or(false);
         let cloud = CloudSettings::read(&mut source, base.as_ref().map(|it| it.storage.url.kind()));
         let nbd_addresses = nbd_addresses(&mut source, base.as_ref().and_then(|it| it.nbd.address));
@@ -110,7 +104,9 @@ impl FullConfig {
             exports,
             prepare_on_connect,
             journal,
-            journals_by_default: durability.as_deref() == Some("ceph"),
+            durability,
+            inline_small_syncs,
+            has_segment_size,
         })
     }
 
@@ -138,9 +134,10 @@ impl FullConfig {
                 PREPARE_ON_CONNECT,
                 self.prepare_on_connect != other.prepare_on_connect,
             ),
+            (DURABILITY, self.durability != other.durability),
             (
-                DURABILITY,
-                self.journals_by_default != other.journals_by_default,
+                INLINE_SMALL_SYNCS,
+                self.inline_small_syncs != other.inline_small_syncs,
             ),
             ("ceph", self.journal != other.journal),
             (
@@ -173,6 +170,25 @@ impl FullConfig {
     }
 }
 
+fn durability(source: &mut Source<'_>, journal: Option<&RadosConfig>) -> DurabilityLevel {
+    match source.string(DURABILITY).as_deref() {
+        None | Some("local") => {}
+        Some("store") => return DurabilityLevel::Store,
+        Some("ceph") if journal.is_some() => return DurabilityLevel::Ceph,
+        Some("ceph") => source.problem(
+            DURABILITY,
+            "needs a journal pool",
+            "set `pool` under [ceph]",
+        ),
+        Some(_) => source.problem(
+            DURABILITY,
+            "is not a durability",
+            "use \"local\", \"store\" or \"ceph\"",
+        ),
+    }
+    DurabilityLevel::Local
+}
+
 /// `single` is `servers.nbd.address` or its default.
 fn nbd_addresses(source: &mut Source<'_>, single: Option<SocketAddr>) -> BTreeSet<SocketAddr> {
     let keys = source.elements("servers.nbd.addresses");
@@ -196,7 +212,9 @@ impl From<Config> for FullConfig {
             has_shard_count: false,
             prepare_on_connect: false,
             journal: None,
-            journals_by_default: false,
+            durability: DurabilityLevel::Local,
+            inline_small_syncs: true,
+            has_segment_size: true,
         }
     }
 }

@@ -20,6 +20,14 @@ pub enum PlacementRequest {
     AdmitGuest(String, GuestDocument, Reply<GuestDocument>),
     /// Reads an export's durability, after changing it if a mode is given.
     Durability(String, Option<DurabilityMode>, Reply<DurabilityDocument>),
+    /// Like `Durability`, for any level.
+    DurabilityLevel(
+        String,
+        Option<super::DurabilityLevel>,
+        Reply<super::DurabilityStatus>,
+    ),
+    /// Sets the formats that placed volumes may have, and reports those that this server reads.
+    AllowFormats(super::FormatsDocument, Reply<super::FormatsDocument>),
     /// Lists the open exports that have `ceph` durability.
     ListJournals(Reply<Vec<DurabilityDocument>>),
     /// A promote that continues if the volume's Ceph journal cannot be read.
@@ -35,7 +43,7 @@ impl PlacementRequest {
     /// The export whose shard handles the request. `None`: all shards do.
     pub(crate) fn export(&self) -> Option<&str> {
         match self {
-            Self::ListCached(_) | Self::ListJournals(_) => None,
+            Self::ListCached(_) | Self::ListJournals(_) | Self::AllowFormats(..) => None,
             Self::Cached(name, _)
             | Self::Detach(name, _)
             | Self::Space(name, _)
@@ -44,6 +52,7 @@ impl PlacementRequest {
             | Self::AdmitGuest(name, ..)
             | Self::PromoteWithoutJournal(name, ..)
             | Self::AcceptLossWithoutJournal(name, ..)
+            | Self::DurabilityLevel(name, ..)
             | Self::Durability(name, ..) => name.split('@').next(),
         }
     }

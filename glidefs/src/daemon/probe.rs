@@ -86,7 +86,7 @@ pub(crate) fn probe(config: &FullConfig) -> Vec<Finding> {
             Err(Wrong::new(&ring_text(&error), Why::Other)),
         )],
     };
-    if let Some((pool, _)) = settings::journal(config, runtime.handle()) {
+    if let Some(pool) = settings::journal(config, runtime.handle()) {
         findings.push(finding(
             "ceph journal",
             runtime

@@ -11,10 +11,11 @@ use world::linux::{LinuxStore, RadosJournal, ReadKeys, StoreConfig, StoreKeys, S
 
 use super::host::Host;
 use crate::config::{Config, FullConfig, SHARD_CACHE_BYTES_MAX, Secret, StoreAccess, StoreKind};
-use crate::control::DurabilityMode;
+use crate::control::{DurabilityLevel, DurabilityMode};
 use crate::export::clients::Sharing;
 use crate::export::context::ExportConfig;
-use crate::export::context::SyncConfig;
+use crate::export::context::{SyncConfig, SyncOptions};
+use crate::export::journal::JournalConfig;
 use crate::program::read_secret;
 use crate::shard::ShardConfig;
 
@@ -76,19 +77,42 @@ fn store(config: &FullConfig) -> StoreConfig {
     store
 }
 
-/// The journal pool, if there is one, and the default durability.
-pub(super) fn journal(
-    config: &FullConfig,
-    edge: &tokio::runtime::Handle,
-) -> Option<(RadosJournal, DurabilityMode)> {
-    let default = match config.journals_by_default {
-        true => DurabilityMode::Ceph,
-        false => DurabilityMode::Local,
-    };
-    Some((
-        RadosJournal::new(config.journal.clone()?, edge.clone()),
-        default,
-    ))
+/// The journal pool, if there is one.
+pub(super) fn journal(config: &FullConfig, edge: &tokio::runtime::Handle) -> Option<RadosJournal> {
+    Some(RadosJournal::new(config.journal.clone()?, edge.clone()))
+}
+
+/// How a shard flushes and syncs, beyond what [`ShardConfig`] can hold.
+#[derive(Clone, Debug)]
+pub(super) struct Publishing {
+    journal: Option<RadosJournal>,
+    durability: DurabilityLevel,
+    pub(super) sync: SyncOptions,
+}
+
+impl Publishing {
+    pub(super) fn new(config: &FullConfig, edge: &tokio::runtime::Handle) -> Self {
+        Self {
+            journal: journal(config, edge),
+            durability: config.durability,
+            sync: SyncOptions {
+                inlines: config.inline_small_syncs,
+                joins_segments: !config.has_segment_size,
+            },
+        }
+    }
+
+    pub(super) fn journal_config(&self) -> JournalConfig {
+        let mut config = JournalConfig::default();
+        if let Some(pool) = self.journal.clone() {
+            config.store = Some(std::rc::Rc::new(pool));
+        }
+        if self.durability == DurabilityLevel::Ceph {
+            config.default = DurabilityMode::Ceph;
+        }
+        config.defaults_to_store = self.durability == DurabilityLevel::Store;
+        config
+    }
 }
 
 fn revealed(secret: Option<&Secret>) -> Option<String> {

@@ -19,7 +19,7 @@ use blockcache::CacheError;
 use futures_util::future::{Either, select};
 use glidefs_nbd::Visitor;
 use tokio::runtime::Handle;
-use world::linux::{Door, LinuxConfig, LinuxListener, LinuxWorld, RadosJournal};
+use world::linux::{Door, LinuxConfig, LinuxListener, LinuxWorld};
 use world::sync::{Receiver, Sender, channel, oneshot, watch};
 use world::{Address, Listener, World};
 
@@ -27,9 +27,9 @@ use super::handover::Baton;
 use super::host::Host;
 use super::settings::{self, StoreSettings};
 use crate::config::FullConfig;
-use crate::control::{Control, DurabilityMode, ExportDocument, Request};
+use crate::control::{Control, ExportDocument, Request};
 use crate::export::context::shard_map::ShardMap;
-use crate::export::journal::JournalConfig;
+
 use crate::export::registry::Registry;
 use crate::program::Failure;
 use crate::shard::{Drain, Shard, ShardConfig, ShardError};
@@ -105,7 +105,7 @@ struct Plan {
     store: StoreSettings,
     shard: ShardConfig,
     prepare_on_connect: bool,
-    journal: Option<(RadosJournal, DurabilityMode)>,
+    publishing: settings::Publishing,
     requests: Receiver<Request>,
     orders: Orders,
     ready: Option<oneshot::Sender<Vec<Address>>>,
@@ -158,7 +158,7 @@ impl ShardThreads {
         };
         let mut departed = std::mem::take(&mut orders.baton.departed);
         let mut running = Vec::new();
-        let journal = settings::journal(config, edge);
+        let publishing = settings::Publishing::new(config, edge);
         for (own, requests) in controls.into_iter().enumerate() {
             let mut shard = settings::shard(config, &folders[own], count);
             shard.siblings = siblings[own].clone();
@@ -172,7 +172,7 @@ impl ShardThreads {
                 },
                 store: StoreSettings::new(config),
                 prepare_on_connect: config.prepare_on_connect,
-                journal: journal.clone(),
+                publishing: publishing.clone(),
                 shard,
                 requests,
                 orders: Orders {
@@ -348,7 +348,7 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
     // refused.
     let Baton { doors, clients, .. } = plan.orders.baton;
     let early = listen_early(&world, &plan.doors, doors).await;
-    let shard = open_shard(&world, &plan.store, plan.edge, plan.shard, plan.journal).await?;
+    let shard = open_shard(&world, &plan.store, plan.edge, plan.shard, plan.publishing).await?;
     if plan.prepare_on_connect {
         shard.exports().prepare_on_connect();
     }
@@ -424,14 +424,10 @@ async fn open_shard(
     store: &StoreSettings,
     edge: Handle,
     config: ShardConfig,
-    pool: Option<(RadosJournal, DurabilityMode)>,
+    publishing: settings::Publishing,
 ) -> Result<Rc<Shard<LinuxWorld>>, Failure> {
     let store = store.open(edge).map_err(Failure::refused)?;
-    let mut journal = JournalConfig::default();
-    if let Some((pool, default)) = pool {
-        journal.store = Some(Rc::new(pool));
-        journal.default = default;
-    }
+    let journal = publishing.journal_config();
     let shard = Box::pin(Shard::open_with_journal(
         world.clone(),
         store,
@@ -440,6 +436,7 @@ async fn open_shard(
     ))
     .await;
     shard
+        .inspect(|it| it.set_sync_options(publishing.sync))
         .map(Rc::new)
         .map_err(|error| Failure::refused(start_text(&error)))
 }

@@ -25,7 +25,7 @@ use crate::operations::Operations;
 use cut_budget::CutBudget;
 use lazy_bucket::LazyBucket;
 use shard_map::ShardMap;
-pub use sync_config::SyncConfig;
+pub use sync_config::{SyncConfig, SyncOptions};
 
 use glidefs_volume::{Limits, Owner, VolumeError};
 use upload_limiter::UploadLimiter;
@@ -48,6 +48,9 @@ pub struct ShardContext<W: World> {
     /// The owner that this shard writes into roots (rule 18).
     pub(crate) owner: Owner,
     pub(crate) config: ExportConfig,
+    pub(crate) sync_options: Cell<SyncOptions>,
+    /// The newest root format that the orchestrator allows for the volumes that it has placed.
+    pub(crate) placed_root_format: Cell<u16>,
     pub(crate) start_sync: StartSync<W>,
     /// Limits the segments in memory or uploading, across all exports.
     pub(crate) uploads: UploadLimiter,

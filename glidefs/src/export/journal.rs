@@ -10,6 +10,8 @@
 //! session are never needed, and it proves that this node still owned the volume after its claim. A group has one journal,
 //! which keeps the write order across its members.
 //!
+//! `store` durability is the same without a session: every flush waits for a publish (rule 52).
+//!
 //! This file has the state shared by clients, the sync task and the [`writer`] task. [`takeover`] fences and replays.
 
 mod takeover;
@@ -22,7 +24,7 @@ use std::time::Duration;
 
 use blockcache::{Id, Seq};
 use glidefs_volume::Volume;
-use glidefs_volume::journal::{Content, Durability, Entry};
+use glidefs_volume::journal::{Content, DurabilitySetting, Entry};
 use world::World;
 use world::journal::JournalStore;
 use world::race::{First, race};
@@ -30,7 +32,7 @@ use world::sync::Notify;
 
 use super::Export;
 use super::context::ShardContext;
-use crate::control::{DurabilityDocument, DurabilityMode};
+use crate::control::{DurabilityLevel, DurabilityStatus};
 pub(crate) use takeover::check_journal;
 pub(super) use takeover::{check_access, recover};
 
@@ -44,7 +46,7 @@ const QUEUED_BYTES_MAX: usize = 8 << 20;
 const SEND_BYTES_MIN: usize = 1 << 20;
 /// A request that has waited this long for Ceph also requests a publish.
 const FALLBACK_AFTER: Duration = Duration::from_secs(1);
-/// Starts each root nonce of a journaled volume. The log stores nonces, so a restart during a store outage knows that a
+/// Starts each root nonce of a volume with `ceph` or `store` durability. The log stores nonces, so a restart during a store outage knows that a
 /// local flush is not enough.
 const NONCE_MARK: &[u8] = b"ceph";
 
@@ -54,23 +56,36 @@ const NONCE_MARK: &[u8] = b"ceph";
 pub struct JournalConfig {
     pub store: Option<Rc<dyn JournalStore>>,
     /// For volumes without a setting of their own.
-    pub default: DurabilityMode,
+    pub default: crate::control::DurabilityMode,
+    /// Such volumes get `store` durability instead.
+    pub defaults_to_store: bool,
     /// Planted bug for the simulation to find, breaking rule 32: a takeover replays without fencing.
     #[cfg(feature = "planted")]
     pub skips_fence: bool,
 }
 
 impl JournalConfig {
-    /// If one member of a group is journaled, all are.
-    pub(crate) fn mode_of<W: World>(&self, volumes: &[Volume<W>]) -> DurabilityMode {
-        let is_journaled = |volume: &Volume<W>| match volume.durability() {
-            Some(durability) => durability != Durability::Local,
-            None => self.default == DurabilityMode::Ceph,
-        };
-        match volumes.iter().any(is_journaled) {
-            true => DurabilityMode::Ceph,
-            false => DurabilityMode::Local,
+    pub(crate) fn default_level(&self) -> DurabilityLevel {
+        if self.defaults_to_store {
+            DurabilityLevel::Store
+        } else {
+            self.default.into()
         }
+    }
+
+    /// The members of a group share one level: `ceph` if any has it, or else `store` if any has that.
+    pub(crate) fn mode_of<W: World>(&self, volumes: &[Volume<W>]) -> DurabilityLevel {
+        let has = |level| {
+            volumes.iter().any(|it| {
+                it.durability_setting()
+                    .map_or(self.default_level(), level_of)
+                    == level
+            })
+        };
+        [DurabilityLevel::Ceph, DurabilityLevel::Store]
+            .into_iter()
+            .find(|it| has(*it))
+            .unwrap_or_default()
     }
 }
 
@@ -80,9 +95,9 @@ pub(crate) struct Journal<W: World> {
     /// Sorted by volume ID.
     members: Vec<Member<W>>,
     /// Unknown until the root has been read.
-    mode: Cell<Option<DurabilityMode>>,
+    mode: Cell<Option<DurabilityLevel>>,
     /// The durability to publish with the first cut that reaches each member's `base`.
-    next: Cell<Option<Option<Durability>>>,
+    next: Cell<Option<Option<DurabilitySetting>>>,
     /// The root's durability was written by this journal, not by an earlier process or owner.
     owns_root: Cell<bool>,
     /// Entries not sent yet. `None` outside a session.
@@ -90,7 +105,7 @@ pub(crate) struct Journal<W: World> {
     queued_bytes: Cell<usize>,
     is_flush_waiting: Cell<bool>,
     is_closed: Cell<bool>,
-    state: RefCell<DurabilityDocument>,
+    state: RefCell<DurabilityStatus>,
     /// Wakes the writer task.
     work: Notify,
     /// Wakes everything that waits for the writer task.
@@ -129,10 +144,10 @@ impl<W: World> Journal<W> {
         });
         let mode = match volumes {
             Some(volumes) => context.journal.mode_of(&volumes),
-            None if nonces.any(|nonce| nonce.0.starts_with(NONCE_MARK)) => DurabilityMode::Ceph,
-            None => context.journal.default,
+            None if nonces.any(|nonce| nonce.0.starts_with(NONCE_MARK)) => DurabilityLevel::Ceph,
+            None => context.journal.default_level(),
         };
-        if mode == DurabilityMode::Ceph {
+        if mode != DurabilityLevel::Local {
             Self::start(context, exports);
         }
     }
@@ -177,25 +192,28 @@ impl<W: World> Journal<W> {
         journal
     }
 
-    pub(crate) fn set_mode(&self, mode: DurabilityMode) {
+    pub(crate) fn set_mode(&self, mode: DurabilityLevel) {
         self.mode.set(Some(mode));
         self.work.notify_one();
         self.progress.notify_waiters();
     }
 
-    pub(crate) fn mode(&self) -> DurabilityMode {
-        self.mode.get().unwrap_or(DurabilityMode::Ceph)
+    pub(crate) fn mode(&self) -> DurabilityLevel {
+        self.mode.get().unwrap_or(DurabilityLevel::Ceph)
+    }
+
+    pub(crate) fn waits_for_store(&self) -> bool {
+        self.mode() == DurabilityLevel::Store
     }
 
     /// Whether the root has this mode, and no change to another one is pending.
-    pub(crate) fn is_recorded(&self, mode: DurabilityMode) -> bool {
+    pub(crate) fn is_recorded(&self, mode: DurabilityLevel) -> bool {
         self.next.get().is_some_and(|next| {
-            self.roots_have(next)
-                && matches!(next, Some(Durability::Ceph(_))) == (mode == DurabilityMode::Ceph)
+            self.roots_have(next) && next.map_or(DurabilityLevel::Local, level_of) == mode
         })
     }
 
-    pub(crate) fn document(&self) -> DurabilityDocument {
+    pub(crate) fn document(&self) -> DurabilityStatus {
         let mut document = self.state.borrow().clone();
         document.durability = self.mode();
         document
@@ -247,13 +265,14 @@ impl<W: World> Journal<W> {
         let is_safe = || {
             let is_stored = member.durable.get() >= target || member.published() >= target;
             is_stored && !export.is_pending_fork() && !self.has_inherited_session()
-                || self.mode() == DurabilityMode::Local && self.is_recorded(DurabilityMode::Local)
+                || self.mode() == DurabilityLevel::Local && self.is_recorded(DurabilityLevel::Local)
         };
         if !is_safe() {
             self.is_flush_waiting.set(true);
             self.work.notify_one();
             let fell_back = self.wait(export, &is_safe).await;
-            self.state.borrow_mut().fallback_flushes += u64::from(fell_back);
+            self.state.borrow_mut().fallback_flushes +=
+                u64::from(fell_back && self.mode() == DurabilityLevel::Ceph);
         }
         is_safe()
     }
@@ -308,9 +327,9 @@ impl<W: World> Journal<W> {
         exports.map(|export| export?.frames().volume()).collect()
     }
 
-    fn roots_have(&self, durability: Option<Durability>) -> bool {
+    fn roots_have(&self, durability: Option<DurabilitySetting>) -> bool {
         self.volumes()
-            .is_some_and(|all| all.iter().all(|it| it.durability() == durability))
+            .is_some_and(|all| all.iter().all(|it| it.durability_setting() == durability))
     }
 
     /// Whether the root may name an earlier process's session. After a power loss, that session can hold unflushed writes
@@ -323,21 +342,25 @@ impl<W: World> Journal<W> {
     }
 
     /// Chooses the durability for a publish of these cuts. A session ends only with a cut that has all of its writes.
-    pub(crate) fn before_publish(&self, cuts: &[(Id, Seq)]) {
+    pub(crate) fn before_publish(&self, nonce: Id, cuts: &[(Id, Seq)]) {
+        // A sync that began before the switch has an unmarked nonce, so a restart would not know of the new durability.
+        let fits_nonce = |next: Option<DurabilitySetting>| {
+            nonce.0.starts_with(NONCE_MARK) || next.is_none_or(|it| it == DurabilitySetting::Local)
+        };
         let reaches = |seq: fn(&Member<W>) -> Seq| {
             self.members
                 .iter()
                 .all(|it| cuts.iter().any(|(id, cut)| *id == it.id && *cut >= seq(it)))
         };
         let durability = match self.next.get() {
-            Some(next) if reaches(|it| it.base.get()) => next,
+            Some(next) if fits_nonce(next) && reaches(|it| it.base.get()) => next,
             _ if self.has_inherited_session() && reaches(|it| it.inherited) => {
-                Some(Durability::Ceph(None))
+                Some(DurabilitySetting::Ceph(None))
             }
             _ => return,
         };
         for volume in self.volumes().into_iter().flatten() {
-            volume.stage_durability(durability);
+            volume.stage_durability_setting(durability);
         }
     }
 
@@ -351,10 +374,18 @@ impl<W: World> Journal<W> {
     }
 }
 
+fn level_of(setting: DurabilitySetting) -> DurabilityLevel {
+    match setting {
+        DurabilitySetting::Local => DurabilityLevel::Local,
+        DurabilitySetting::Ceph(_) => DurabilityLevel::Ceph,
+        _ => DurabilityLevel::Store,
+    }
+}
+
 /// A fresh nonce for a root change.
-pub(crate) fn nonce(world: &impl World, mode: DurabilityMode) -> Id {
+pub(crate) fn nonce(world: &impl World, mode: DurabilityLevel) -> Id {
     let mut nonce = world.random_id();
-    if mode == DurabilityMode::Ceph {
+    if mode != DurabilityLevel::Local {
         nonce[..NONCE_MARK.len()].copy_from_slice(NONCE_MARK);
     }
     Id(nonce)

@@ -15,6 +15,8 @@ pub(crate) const SNAPSHOT_ORDERS_MAX: usize = 256;
 pub(crate) struct SyncRequests {
     /// Publish at least up to here, without delay.
     drain_to: Cell<Seq>,
+    /// The number of drains in progress. They want a root without inline segments, which every release can read.
+    drains: Cell<u32>,
     /// Until this time every write is published without the sync delay.
     no_delay_until: Cell<Instant>,
     /// Publish this size.
@@ -56,6 +58,23 @@ impl SyncRequests {
     pub(crate) fn drain(&self, target: Seq) {
         self.drain_to.set(self.drain_to.get().max(target));
         self.wake.notify_one();
+    }
+
+    /// Keeps publishes from leaving inline segments until the guard is dropped.
+    pub(crate) fn draining(&self) -> Counted<'_> {
+        self.count(&self.drains)
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.drains.get() > 0
+    }
+
+    fn count<'a>(&'a self, count: &'a Cell<u32>) -> Counted<'a> {
+        count.set(count.get() + 1);
+        Counted {
+            count,
+            wake: &self.wake,
+        }
     }
 
     pub(crate) fn skip_delay_until(&self, until: Instant) {
@@ -251,9 +270,8 @@ impl SyncRequests {
     }
 
     /// Prevents a detach until the guard is dropped.
-    pub(crate) fn forking(&self) -> Forking<'_> {
-        self.forking.set(self.forking.get() + 1);
-        Forking(self)
+    pub(crate) fn forking(&self) -> Counted<'_> {
+        self.count(&self.forking)
     }
 
     pub(crate) fn is_forking(&self) -> bool {
@@ -315,13 +333,16 @@ impl SyncRequests {
     }
 }
 
-/// Guard held while a fork is recorded in the log.
+/// Counts a request for as long as it is in progress.
 #[derive(Debug)]
-pub(crate) struct Forking<'a>(&'a SyncRequests);
+pub(crate) struct Counted<'a> {
+    count: &'a Cell<u32>,
+    wake: &'a Notify,
+}
 
-impl Drop for Forking<'_> {
+impl Drop for Counted<'_> {
     fn drop(&mut self) {
-        self.0.forking.set(self.0.forking.get() - 1);
-        self.0.wake.notify_one();
+        self.count.set(self.count.get() - 1);
+        self.wake.notify_one();
     }
 }

@@ -74,7 +74,9 @@ impl<W: World> Answers<W> {
             || matches!(
                 request,
                 Request::Placement(
-                    PlacementRequest::Confirm(..) | PlacementRequest::ListJournals(_)
+                    PlacementRequest::Confirm(..)
+                        | PlacementRequest::ListJournals(_)
+                        | PlacementRequest::AllowFormats(..)
                 )
             );
         if self.asked.get() >= ASKED_MAX && !is_quick {
@@ -120,7 +122,8 @@ impl<W: World> Answers<W> {
                 PlacementRequest::ListCached(..)
                 | PlacementRequest::Cached(..)
                 | PlacementRequest::Space(..)
-                | PlacementRequest::Durability(_, None, _),
+                | PlacementRequest::Durability(_, None, _)
+                | PlacementRequest::DurabilityLevel(_, None, _),
             ) => Some(&self.lookups),
             _ => Some(&self.changes),
         }

@@ -5,27 +5,37 @@ use world::World;
 use super::answer::{
     Answer, check_seen, conflict, no_export, open, refusal, unavailable, wait_for,
 };
-use crate::control::{DurabilityDocument, DurabilityMode};
+use crate::control::{DurabilityLevel, DurabilityStatus};
 use crate::export::journal::{self, Journal};
 use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
 
-pub(super) fn list<W: World>(registry: &Registry<W>) -> Vec<DurabilityDocument> {
+pub(super) fn list<W: World>(registry: &Registry<W>) -> Vec<crate::control::DurabilityDocument> {
     let exports = registry.exports();
     let documents = exports
         .iter()
         .filter(|it| it.role() == Role::ReadWrite)
         .map(|it| document(it));
     documents
-        .filter(|it| it.durability == DurabilityMode::Ceph)
+        .filter(|it| it.durability == DurabilityLevel::Ceph)
+        .map(Into::into)
         .collect()
 }
 
-pub(super) async fn get<W: World>(
+/// Reads the durability, after changing it if a level is given.
+pub(super) async fn request<W: World>(
     registry: &Registry<W>,
     name: &str,
-) -> Answer<DurabilityDocument> {
+    level: Option<DurabilityLevel>,
+) -> Answer<DurabilityStatus> {
+    match level {
+        Some(level) => Box::pin(set(registry, name, level)).await,
+        None => Box::pin(get(registry, name)).await,
+    }
+}
+
+async fn get<W: World>(registry: &Registry<W>, name: &str) -> Answer<DurabilityStatus> {
     check_name(name).map_err(refusal)?;
     if let Some(export) = registry.get(name).filter(|it| it.role() == Role::ReadWrite) {
         return Ok(document(&export));
@@ -34,17 +44,17 @@ pub(super) async fn get<W: World>(
     check_seen(&found.seen)?;
     let volume = found.volume.ok_or_else(|| no_export(name))?;
     let durability = registry.context().journal.mode_of(&[volume]);
-    let mut document = DurabilityDocument::default();
+    let mut document = DurabilityStatus::default();
     (document.name, document.durability) = (name.to_owned(), durability);
     Ok(document)
 }
 
 /// Applies to the export's whole group, and returns once the root records it.
-pub(super) async fn set<W: World>(
+async fn set<W: World>(
     registry: &Registry<W>,
     name: &str,
-    mode: DurabilityMode,
-) -> Answer<DurabilityDocument> {
+    mode: DurabilityLevel,
+) -> Answer<DurabilityStatus> {
     let (_lock, export) = open(registry, name, OpenOptions::default()).await?;
     if export.role() != Role::ReadWrite {
         return Err(conflict(
@@ -52,7 +62,7 @@ pub(super) async fn set<W: World>(
             "is not writable on this node; promote it here first",
         ));
     }
-    if mode == DurabilityMode::Ceph {
+    if mode == DurabilityLevel::Ceph {
         journal::pool_id(registry.context())
             .await
             .map_err(|why| conflict(&export, &format!("cannot use `ceph` durability: {why}")))?;
@@ -66,7 +76,7 @@ pub(super) async fn set<W: World>(
     Ok(document(&export))
 }
 
-fn document<W: World>(export: &Export<W>) -> DurabilityDocument {
+fn document<W: World>(export: &Export<W>) -> DurabilityStatus {
     let state = export.journal.get().map(|(journal, _)| journal.document());
     let mut document = state.unwrap_or_default();
     document.name = export.name().to_owned();

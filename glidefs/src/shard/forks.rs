@@ -12,7 +12,7 @@ use super::answer::{
 };
 use super::loss::has_newest;
 use crate::control::{
-    ControlError, ControlErrorKind, DurabilityMode, ForkDocument, ForkWait, ForkedDocument,
+    ControlError, ControlErrorKind, DurabilityLevel, ForkDocument, ForkWait, ForkedDocument,
     MakeForkDocument,
 };
 use crate::export::journal::Journal;
@@ -286,7 +286,7 @@ async fn fork_live<W: World>(
 /// whose order is unknown must go into a single cut, and a fork point among them would block the group's cuts forever.
 fn may_be_live<W: World>(registry: &Registry<W>, parent: &Export<W>) -> bool {
     // The flushes of a journaled fork would wait for its root anyway.
-    let is_journaled = |it: &(Rc<Journal<W>>, u8)| it.0.mode() == DurabilityMode::Ceph;
+    let is_journaled = |it: &(Rc<Journal<W>>, u8)| it.0.mode() != DurabilityLevel::Local;
     if parent.has_fellows() || parent.journal.get().is_some_and(is_journaled) {
         return false;
     }

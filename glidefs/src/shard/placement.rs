@@ -33,11 +33,20 @@ pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Place
             reply,
             residency::measure(registry, &name).await.map_err(refusal),
         ),
-        PlacementRequest::Durability(name, None, reply) => {
-            send(reply, super::durability::get(registry, &name).await);
+        PlacementRequest::Durability(name, mode, reply) => {
+            let status = super::durability::request(registry, &name, mode.map(Into::into)).await;
+            send(reply, status.map(Into::into));
         }
-        PlacementRequest::Durability(name, Some(mode), reply) => {
-            send(reply, super::durability::set(registry, &name, mode).await);
+        PlacementRequest::DurabilityLevel(name, level, reply) => {
+            send(
+                reply,
+                super::durability::request(registry, &name, level).await,
+            );
+        }
+        PlacementRequest::AllowFormats(mut formats, reply) => {
+            registry.context().placed_root_format.set(formats.root);
+            formats.root = glidefs_volume::FORMAT_INLINE;
+            send(reply, Ok(formats));
         }
         PlacementRequest::AdmitGuest(name, guest, reply) => {
             let admit = |()| registry.admit_guest(&name, guest.generation, guest.guest_generation);

@@ -108,7 +108,7 @@ fn still_owned<W: World>(export: &Rc<Export<W>>, expected: Option<Epoch>) -> Con
         "is owned by {owner} at epoch {epoch}{missed} and not detached. To move it safely, disconnect its clients on that node, \
          run `glidefs export detach {name}` there, and promote again. The store holds everything up to {cut}. \
          If that node is gone, `glidefs export promote {name} --force --expected-epoch {epoch}` continues from there and loses \
-         any later writes, except flushed ones with `ceph` durability; their size is not known here"
+         any later writes, except flushed ones with `store` or `ceph` durability; their size is not known here"
     );
     conflict(export, &text)
 }

@@ -16,7 +16,7 @@ use world::race::{First, any, join_all, race};
 
 use super::fork::ForksDue;
 use super::member::Member;
-use super::plan::{SegmentLimits, SegmentPlan, plan, within};
+use super::plan::{SegmentLimits, SegmentPlan, join_few, plan, within};
 use super::{SyncError, Syncer};
 use crate::export::Role;
 use crate::export::context::cut_budget::Reservation;
@@ -304,9 +304,46 @@ impl<W: World> Syncer<W> {
                 None => Some(member.local.cut_again(part.seq).await?),
             });
         }
-        self.upload_all(attempt, &cuts).await?;
+        Box::pin(self.seal_small_cuts(attempt, &cuts)).await?;
+        // A new object ends the inline part of the tail. After a failure here, the publish tries again.
+        let large = self
+            .members
+            .iter()
+            .zip(&attempt.parts)
+            .filter(|(_, part)| !part.is_uploaded());
+        let spills = large
+            .map(async |(member, _)| drop(Box::pin(member.volume().spill_all()).await))
+            .collect();
+        Box::pin(futures_util::future::join(
+            self.upload_all(attempt, &cuts),
+            join_all(spills),
+        ))
+        .await
+        .0?;
         if attempt.state == VolumeState::Detached && !self.export().pause.is_set() {
             self.lay_out(attempt).await;
+        }
+        Ok(())
+    }
+
+    /// If the root cannot keep such a cut, it still shares a PUT with the inline segment before it.
+    async fn seal_small_cuts(
+        &self,
+        attempt: &Attempt<W>,
+        cuts: &[Option<Cut<W>>],
+    ) -> Result<(), SyncError> {
+        for ((member, part), cut) in self.members.iter().zip(&attempt.parts).zip(cuts) {
+            let stays_inline = self.may_inline()
+                && attempt.state == VolumeState::Open
+                && part.snapshots.is_empty();
+            if let ([segment], Some(cut)) = (&part.segments[..], cut)
+                && !segment.is_uploaded()
+                && segment.plan.is_within(self.inline_bytes_max())
+                && (stays_inline || member.volume().has_inline())
+            {
+                let sealed = member.seal_inline(cut, &segment.plan).await?;
+                segment.uploaded.replace(Some(sealed));
+            }
         }
         Ok(())
     }
@@ -392,6 +429,10 @@ impl<W: World> Syncer<W> {
     pub(super) async fn publish(&self, attempt: &Attempt<W>) -> Result<(), SyncError> {
         self.context.world.sleep_until(self.turn.get()).await;
         let together = self.together()?;
+        together
+            .volumes()
+            .iter()
+            .for_each(|it| it.allow_inline(self.may_inline()));
         // Restart the interval both before and after, because even a failed or ambiguous attempt may have written the
         // root at any time in between.
         self.take_turn();
@@ -406,7 +447,7 @@ impl<W: World> Syncer<W> {
                 .iter()
                 .zip(&attempt.parts)
                 .map(|(member, part)| (member.local.id(), part.seq));
-            journal.before_publish(&cuts.collect::<Vec<_>>());
+            journal.before_publish(attempt.nonce, &cuts.collect::<Vec<_>>());
         }
         let published = Box::pin(together.publish(&self.changes(attempt))).await;
         self.take_turn();
@@ -432,8 +473,8 @@ impl<W: World> Syncer<W> {
 
     /// Starts the minimum interval until the next write of the root.
     fn take_turn(&self) {
-        let interval = self.context.config.sync.publish_interval_min;
-        self.turn.set(self.context.world.now() + interval);
+        self.turn
+            .set(self.context.world.now() + self.publish_interval());
     }
 
     fn changes(&self, attempt: &Attempt<W>) -> Vec<Publish> {
@@ -489,6 +530,7 @@ impl<W: World> Member<W> {
         cut: &mut Cut<W>,
         kept: Option<&KeptPart>,
     ) -> Result<Vec<Segment>, SyncError> {
+        let is_retry = kept.is_some();
         // A size-limited cut may end before the cut that it replaces, whose uploads then cannot be reused.
         let kept = kept.filter(|kept| kept.seq <= cut.seq && !kept.uploaded.is_empty());
         let extents = std::mem::take(&mut cut.extents);
@@ -507,7 +549,11 @@ impl<W: World> Member<W> {
             }
         };
         let blocks = self.context.config.sync.blocks_per_batch;
-        let planned = plan(&extents, &SegmentLimits::from_blocks_per_batch(blocks));
+        let mut planned = plan(&extents, &SegmentLimits::from_blocks_per_batch(blocks));
+        // Separate segments upload in parallel, and a failure repeats only one of them.
+        if self.context.sync_options.get().joins_segments && !is_retry && !self.is_awaited() {
+            join_few(&mut planned);
+        }
         let uploaded = kept.into_iter().flat_map(|kept| &kept.uploaded);
         let there = uploaded.map(|uploaded| Segment {
             plan: SegmentPlan::default(),

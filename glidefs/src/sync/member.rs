@@ -57,6 +57,7 @@ impl<W: World> Member<W> {
     pub(super) fn is_ordered(&self, state: &LocalVolume) -> bool {
         let orders = &self.export.orders;
         orders.drain_to() > state.published
+            || self.export.must_spill()
             || orders.has_snapshots()
             || orders.has_settings()
             || orders.is_carrying()
@@ -68,6 +69,7 @@ impl<W: World> Member<W> {
     pub(super) fn is_awaited(&self) -> bool {
         let (orders, state) = (&self.export.orders, self.state());
         orders.drain_to() > state.published
+            || self.export.must_spill()
             || orders.has_snapshots()
             || orders.has_settings()
             || orders.is_leaving()
@@ -152,7 +154,11 @@ impl<W: World> Member<W> {
         let state = self.state();
         let has_cuts = state.forks.iter().any(|fork| !fork.is_carried);
         let has_forks = has_cuts || self.forks_wait(&state);
-        orders.has_snapshots() || orders.has_settings() || orders.is_carrying() || has_forks
+        orders.has_snapshots()
+            || orders.has_settings()
+            || orders.is_carrying()
+            || has_forks
+            || self.export.must_spill()
     }
 
     /// The size for the next root, if the volume is to grow.
@@ -261,12 +267,28 @@ impl<W: World> Member<W> {
         let took = self.context.world.now().since(asked);
         turn.finish(&uploaded, took);
         let uploaded = uploaded?;
+        self.count_upload(&uploaded, bytes);
+        Ok(uploaded)
+    }
+
+    /// Seals a small segment that its publish carries in the root.
+    pub(super) async fn seal_inline(
+        &self,
+        cut: &Cut<W>,
+        plan: &SegmentPlan,
+    ) -> Result<Uploaded, SyncError> {
+        let (frames, bytes) = self.read(cut, plan).await?;
+        let sealed = Box::pin(self.volume().seal_inline(frames)).await;
+        self.count_upload(&sealed, bytes);
+        Ok(sealed)
+    }
+
+    fn count_upload(&self, uploaded: &Uploaded, packed_bytes: u64) {
         self.export.count(|io| {
             io.uploaded_segments += 1;
             io.uploaded_bytes += uploaded.bytes();
-            io.packed_bytes += bytes;
+            io.packed_bytes += packed_bytes;
         });
-        Ok(uploaded)
     }
 
     /// Reads a segment's frames, and returns them with their total size. Reads are concurrent, so that waits for the

@@ -42,6 +42,15 @@ impl SegmentPlan {
         self.frames.iter().map(FramePlan::data_bytes).sum()
     }
 
+    /// A zero frame counts as a sector.
+    pub(crate) fn is_within(&self, bytes_max: u64) -> bool {
+        self.frames
+            .iter()
+            .map(|it| it.data_bytes().max(blockcache::SECTOR_BYTES))
+            .sum::<u64>()
+            <= bytes_max
+    }
+
     /// Whether sealing takes enough CPU time and memory to be worth scheduling.
     pub(crate) fn is_large(&self) -> bool {
         self.data_bytes() > FRAME_PAGES_MAX * blockcache::PAGE_BYTES
@@ -98,6 +107,17 @@ pub fn plan(extents: &[CutExtent], limits: &SegmentLimits) -> Vec<SegmentPlan> {
         pages_left -= pages;
     }
     segments
+}
+
+/// Makes one segment of a cut that has only a few.
+pub(crate) fn join_few(segments: &mut Vec<SegmentPlan>) {
+    const JOINED_MAX: usize = 3;
+    if (2..=JOINED_MAX).contains(&segments.len())
+        && segments.iter().map(|it| it.frames.len()).sum::<usize>() <= SEGMENT_FRAMES_MAX
+    {
+        let frames = segments.drain(..).flat_map(|it| it.frames).collect();
+        segments.push(SegmentPlan { frames });
+    }
 }
 
 /// Clips a cut's extents to the `wanted` ranges, which may overlap and come in any order.

@@ -77,6 +77,8 @@ async fn context(world: &SimWorld) -> Rc<ShardContext<SimWorld>> {
     let config = config();
     Rc::new(ShardContext {
         urgency: Default::default(),
+        sync_options: Default::default(),
+        placed_root_format: Default::default(),
         journal: Default::default(),
         replaying: Semaphore::new(1),
         owner: Owner {

@@ -49,7 +49,7 @@ let
     else if length declared.interfaces > 1 then
       "a Blixard VM has at most one network interface: keep one entry in `microvm.interfaces`"
     else if declared.devices != [ ] then
-      "Blixard does not pass host devices through: remove `microvm.devices`"
+      "Blixard does not pass host devices to a runner: remove `microvm.devices`"
     else if declared.graphics.enable then
       "Blixard nodes have no display: remove `microvm.graphics.enable`"
     else if declared.hotplugMem != 0 then

@@ -65,6 +65,7 @@ pub struct Agent<H, D> {
     pub guests: crate::guest::Guests,
     pub overlay: orchestrator_network::Overlay,
     pub uefi_firmware: Option<PathBuf>,
+    pub pci: orchestrator_vmm::vfio::PciDevices,
     pub nix: crate::storage::nix::NixCache,
     /// Receives unpublished writes that a failover left on this node, if no fork can take them.
     salvage_dir: PathBuf,
@@ -126,6 +127,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             guests: crate::guest::Guests::default(),
             overlay: orchestrator_network::Overlay::default(),
             uefi_firmware: None,
+            pci: orchestrator_vmm::vfio::PciDevices::default(),
             nix: crate::storage::nix::NixCache::default(),
             salvage_dir: data.join("salvage"),
             salvaging: Semaphore::new(1),

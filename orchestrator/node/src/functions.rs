@@ -1,4 +1,5 @@
 //! Runs functions: every instance is a copy-on-write clone of a microVM that was initialized once, at deploy time.
+//! Only an instance with PCI devices boots.
 //!
 //! ```text
 //! trigger ─► dispatch (queue, grants) ─┬─► pool ─► execute ─► instance ─► guest agent ─► handler
@@ -67,6 +68,7 @@ pub struct Setup {
     network: Option<orchestrator_network::egress::Instance>,
     /// The snapshot has no runtime yet.
     needs_init: bool,
+    devices: BTreeMap<Name, u32>,
 }
 
 /// Serves one invocation at a time. Dropping it stops it.
@@ -199,6 +201,7 @@ impl Functions {
                     }),
                     needs_init: state.functions.snapshot(function, version).mode
                         == SnapshotMode::BeforeInit,
+                    devices: function.spec.devices.clone(),
                 },
             )
         })

@@ -30,11 +30,13 @@ pub enum Task {
         name: String,
         with_memory: bool,
     },
-    /// Snapshots these disks at one instant. A backup has its own catalog and cleanup.
-    SnapshotForBackup {
+    /// Snapshots these disks at one instant, without a record. A backup has its own catalog and cleanup.
+    SnapshotDisks {
         name: String,
         disks: Vec<Name>,
     },
+    /// Creates a volume from the current content of one of the VM's disks.
+    ForkDisk(Box<blixard_api::model::DiskSpec>),
     DeleteCheckpoint {
         name: String,
     },
@@ -63,8 +65,6 @@ pub struct Fork {
 pub struct Outcome {
     pub revision: u64,
     pub notes: Vec<String>,
-    /// The copies from an earlier rollback that the VM no longer needs.
-    pub replaced_volumes: Vec<Name>,
 }
 
 #[derive(Debug)]

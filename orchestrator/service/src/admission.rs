@@ -85,7 +85,14 @@ pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Res
     {
         return Err(format!("`{name}`: {why}"));
     }
+    let is_rolling_back = state.operations.values().any(|it| matches!(&it.kind, orchestrator_state::OperationKind::Rollback { vm, .. } if vm == name));
     match request.wanted {
+        Wanted::Stopped | Wanted::Asleep if is_rolling_back && vm.guest.rollback.is_some() => {
+            Err(format!(
+                "VM `{name}` is being rolled back, and starts when that is complete; stop it then"
+            ))
+        }
+
         // The state machine refuses this too, but only after it has cancelled a pending restart.
         Wanted::Suspended
             if vm.phase != Phase::Running

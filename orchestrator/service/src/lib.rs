@@ -75,6 +75,7 @@ pub struct Node<H = Drivers, S = Volumes> {
     pub nix: orchestrator_node::storage::nix::NixCache,
     pub functions: FunctionService,
     pub overlay: orchestrator_network::Overlay,
+    pub pci: orchestrator_vmm::vfio::PciDevices,
     /// Hands tasks to this node's agent.
     pub operations: Operations,
     pub name_locks: name_locks::NameLocks,

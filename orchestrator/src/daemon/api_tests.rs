@@ -144,7 +144,10 @@ async fn assemble(data: &Path) -> Node {
         identity: None,
         address: None,
     };
-    let node = parts.assemble(&config, data).await.unwrap();
+    let node = parts
+        .assemble(&config, data, PciDevices::default())
+        .await
+        .unwrap();
     node.is_ready.send_replace(true);
     tokio::spawn(assembly::run_tasks(&node));
     node

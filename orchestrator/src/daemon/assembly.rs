@@ -19,6 +19,7 @@ use orchestrator_service::Node;
 use orchestrator_service::name_locks::NameLocks;
 use orchestrator_vmm::drivers::Drivers;
 use orchestrator_vmm::qemu::Qemu;
+use orchestrator_vmm::vfio::PciDevices;
 
 /// Released as `api::Node`. Programs construct it, so it cannot gain fields.
 #[derive(Clone, Debug)]
@@ -33,7 +34,12 @@ pub struct NodeParts {
 }
 
 impl NodeParts {
-    pub(super) async fn assemble(self, config: &Config, data: &Path) -> Result<Node, NodeError> {
+    pub(super) async fn assemble(
+        self,
+        config: &Config,
+        data: &Path,
+        pci: PciDevices,
+    ) -> Result<Node, NodeError> {
         let Self {
             cluster,
             hypervisor,
@@ -55,6 +61,7 @@ impl NodeParts {
                 &hypervisor.platform,
                 &disks,
                 &overlay,
+                &pci,
             )
             .await?,
             hypervisor,
@@ -72,6 +79,7 @@ impl NodeParts {
             operations: Operations::default(),
             name_locks: NameLocks::default(),
             overlay,
+            pci,
             guests: orchestrator_node::guest::Guests::default(),
             is_ready: watch::Sender::new(false),
             identity,
@@ -94,6 +102,7 @@ pub(super) fn agent(node: &Node) -> Agent<Drivers, Volumes> {
     agent.overlay = node.overlay.clone();
     agent.uefi_firmware.clone_from(&node.config.uefi_firmware);
     agent.nix = node.nix.clone();
+    agent.pci = node.pci.clone();
     agent
 }
 
@@ -107,7 +116,10 @@ pub(super) fn run_tasks(node: &Node) -> impl Future<Output = std::io::Result<()>
 /// is the parent of the hypervisor's log directory.
 pub async fn serve(listener: UnixListener, parts: NodeParts) {
     let data = parts.hypervisor.logs.with_file_name("");
-    match parts.assemble(&Config::default(), &data).await {
+    match parts
+        .assemble(&Config::default(), &data, PciDevices::default())
+        .await
+    {
         Ok(node) => {
             node.is_ready.send_replace(true);
             let tasks = run_tasks(&node);

@@ -5,11 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use blixard_api::config::FunctionsConfig;
+use blixard_api::platform::Platform;
 use futures_util::future::OptionFuture;
 use tokio::net::TcpListener;
 
 use super::{NodeError, folder_error};
-use blixard_api::platform::Platform;
+
 use orchestrator_cluster::raft::Cluster;
 use orchestrator_network::Overlay;
 use orchestrator_node::functions::Functions;
@@ -21,8 +22,14 @@ use orchestrator_node::storage::GlideFs;
 use orchestrator_service::{FunctionService, Node};
 use orchestrator_state::FunctionHost;
 use orchestrator_vmm::clones::Cloner;
-use orchestrator_vmm::qemu::Qemu;
 
+use orchestrator_vmm::qemu::Qemu;
+use orchestrator_vmm::vfio::PciDevices;
+
+#[expect(
+    clippy::too_many_arguments,
+    reason = "each is a part of the daemon that functions use"
+)]
 pub(super) async fn assemble(
     config: &FunctionsConfig,
     data: &Path,
@@ -31,6 +38,7 @@ pub(super) async fn assemble(
     platform: &Platform,
     disks: &GlideFs,
     overlay: &Overlay,
+    pci: &PciDevices,
 ) -> Result<FunctionService, NodeError> {
     let directory = data.join("functions");
     let assembled = async {
@@ -44,6 +52,7 @@ pub(super) async fn assemble(
             cloner,
             disks.clone(),
             (cluster.me, overlay.clone()),
+            pci.clone(),
             &directory.join("snapshots"),
             config.cache_mb,
         )?);
@@ -144,6 +153,7 @@ pub(crate) async fn unused(data: &Path, cluster: &Cluster) -> FunctionService {
         &Platform::default(),
         &disks,
         &Overlay::default(),
+        &PciDevices::default(),
     )
     .await
     .unwrap()

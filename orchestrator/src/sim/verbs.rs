@@ -149,6 +149,7 @@ async fn service(cluster: Cluster, here: Here, directory: &std::path::Path) -> S
         operations: Default::default(),
         name_locks: Default::default(),
         guests: Default::default(),
+        pci: Default::default(),
         is_ready: tokio::sync::watch::Sender::new(true),
     }
 }

@@ -1,5 +1,6 @@
 //! Node lifecycle: invitation, joining, maintenance, draining, loss and removal.
 
+pub(crate) mod devices;
 pub(crate) mod health;
 pub(crate) mod keys;
 
@@ -114,6 +115,7 @@ impl State {
         self.health.conditions.remove(&node);
         self.health.awaited.remove(&node);
         self.health.abilities.remove(&node);
+        self.health.root_formats.remove(&node);
         self.platforms.remove(&node);
         self.revoke_keys(node);
         self.assign_node_addresses();

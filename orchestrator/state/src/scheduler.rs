@@ -354,8 +354,9 @@ pub fn why_not(state: &State, vm: &Vm, node: NodeId) -> Option<WhyNot> {
 
 /// Checks node labels, taints and anti-affinity.
 fn unsuited(state: &State, vm: &Vm, (id, node): (NodeId, &Node)) -> Option<WhyNot> {
-    if let Some(why) =
-        platform_obstacle(state, &vm.guest.settings, id).or_else(|| state.hardware_obstacle(vm, id))
+    if let Some(why) = platform_obstacle(state, &vm.guest.settings, id)
+        .or_else(|| state.hardware_obstacle(vm, id))
+        .or_else(|| state.busy_devices(vm, id))
     {
         return Some(WhyNot::Unfit(why));
     }
@@ -415,6 +416,9 @@ pub fn platform_obstacle(
     settings: &blixard_api::definition::VmSettings,
     node: NodeId,
 ) -> Option<String> {
+    if let Some(why) = state.missing_devices(&settings.devices, node) {
+        return Some(why);
+    }
     match state.platforms.get(&node) {
         Some(platform) => platform.obstacle(settings),
         None => blixard_api::platform::Platform::default()

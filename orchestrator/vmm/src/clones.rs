@@ -105,6 +105,22 @@ impl Cloner {
         }
     }
 
+    /// Like [`Self::restore`], but boots on QEMU, because a snapshot cannot have a PCI device.
+    pub async fn boot_with_devices<T, F: Future<Output = io::Result<T>>>(
+        &self,
+        snapshot: &Path,
+        size: Resources,
+        command_line: &str,
+        devices: &[blixard_api::hardware::PciAddress],
+        prepare: impl FnOnce(Option<u32>) -> F,
+    ) -> io::Result<(MicroVm, UnixStream, T)> {
+        let (vm, port, prepared) = self
+            .qemu
+            .boot_with_devices(snapshot, size, command_line, devices, prepare)
+            .await?;
+        Ok((MicroVm::Qemu(Box::new(vm)), port, prepared))
+    }
+
     pub fn sweep(&self) {
         self.qemu.sweep();
     }

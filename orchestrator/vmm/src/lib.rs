@@ -21,6 +21,7 @@ pub mod runner;
 pub mod sandbox;
 pub mod shares;
 mod socket;
+pub mod vfio;
 
 use std::io;
 use std::num::NonZeroU16;
@@ -122,6 +123,8 @@ pub struct Devices {
     pub has_io_thread: bool,
     /// The queue pairs of the tap device, which the kernel then serves where it can. `None` is one pair, served by the hypervisor.
     pub network_queues: Option<u32>,
+    /// The host's devices to pass through.
+    pub pci: Vec<blixard_api::hardware::PciAddress>,
 }
 
 impl Devices {

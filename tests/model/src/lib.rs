@@ -10,6 +10,7 @@
 
 pub mod check;
 pub mod groups;
+pub mod inline;
 pub mod joins;
 pub mod journal;
 pub mod lax_store;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Result, ensure};
 use clap::Parser;
 use glidefs_model::check::{Bounds, Scene, Seen, explore};
-use glidefs_model::{groups, joins, journal, lax_store, owners, space};
+use glidefs_model::{groups, inline, joins, journal, lax_store, owners, space};
 use serde_json::{Value, json};
 
 #[derive(Debug, Parser)]
@@ -79,6 +79,7 @@ fn all_models(arguments: &Arguments, rules: Rules) -> Vec<Seen> {
         model::<owners::Scene>(arguments, rules),
         model::<space::Scene>(arguments, rules),
         model::<groups::Scene>(arguments, rules),
+        model::<inline::Scene>(arguments, rules),
         model::<joins::Scene>(arguments, rules),
         model::<journal::Scene>(arguments, rules),
         model::<lax_store::Scene>(arguments, rules),

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use glidefs_model::check::{Bounds, Scene, explore};
-use glidefs_model::{groups, joins, journal, lax_store, owners, space};
+use glidefs_model::{groups, inline, joins, journal, lax_store, owners, space};
 
 const BOUNDS: Bounds = Bounds {
     threads: 2,
@@ -81,6 +81,12 @@ fn every_mistake_about_joins_is_found() {
 fn a_journaled_flush_survives_and_every_mistake_is_found() {
     holds::<journal::Scene>();
     finds_every_mistake::<journal::Scene>();
+}
+
+#[test]
+fn inline_segments_are_never_lost_and_every_mistake_is_found() {
+    holds::<inline::Scene>();
+    finds_every_mistake::<inline::Scene>();
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Simulations of `ceph` durability (rule 32).
+//! Simulations of `ceph` and `store` durability (rules 32 and 52).
 
 #![cfg(test)]
 
@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use blockcache::CacheConfig;
 use glidefs::control::{
-    Control, ControlError, DurabilityMode, FormGroupDocument, GroupRequest, PlacementRequest,
-    PromoteDocument, Request,
+    Control, ControlError, DurabilityLevel, DurabilityMode, FormGroupDocument, GroupRequest,
+    PlacementRequest, PromoteDocument, Request,
 };
 use glidefs::export::connection::Connection;
 use glidefs::export::journal::JournalConfig;
@@ -104,10 +104,10 @@ impl Node {
             .map(drop)
     }
 
-    async fn set(&self, mode: DurabilityMode) {
+    async fn set(&self, mode: DurabilityLevel) {
         self.control
             .ask(|reply| {
-                Request::Placement(PlacementRequest::Durability(
+                Request::Placement(PlacementRequest::DurabilityLevel(
                     "data".to_owned(),
                     Some(mode),
                     reply,
@@ -232,7 +232,7 @@ async fn fail_over(sim: &Sim, config: &JournalConfig, round: u64) -> Node {
 }
 
 /// Whether each failover finds the content of one moment at or after the last flush. Odd seeds use a group.
-fn survives(seed: u64, mode: DurabilityMode, plant: fn(&mut JournalConfig)) -> bool {
+fn survives(seed: u64, mode: DurabilityLevel, plant: fn(&mut JournalConfig)) -> bool {
     simulate(seed, async move |sim, ceph| {
         let mut config = using(&ceph);
         plant(&mut config);
@@ -303,19 +303,88 @@ fn survives(seed: u64, mode: DurabilityMode, plant: fn(&mut JournalConfig)) -> b
 #[test]
 fn flushed_writes_survive_lost_and_fenced_nodes() {
     for seed in 0..40 {
-        assert!(survives(seed, DurabilityMode::Ceph, |_| ()), "seed {seed}");
+        assert!(survives(seed, DurabilityLevel::Ceph, |_| ()), "seed {seed}");
+    }
+}
+
+#[test]
+fn flushed_writes_survive_in_the_store_without_ceph() {
+    for seed in 0..24 {
+        assert!(
+            survives(seed, DurabilityLevel::Store, |it| it.store = None),
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn a_small_flush_to_the_store_writes_only_the_root_and_concurrent_ones_share_it() {
+    simulate(1, async |sim, _| {
+        let node = Node::start(&sim, "a", &JournalConfig::default()).await;
+        let data = node.connect("data").await;
+        node.set(DurabilityLevel::Store).await;
+        let requests = || {
+            let it = sim.store_stats();
+            it.gets + it.creates + it.replaces + it.lists + it.deletes
+        };
+        sim.sleep(MINUTE).await;
+        let before = requests();
+        for byte in 1..=5 {
+            assert!(commits(&sim, &data, byte).await);
+        }
+        assert_eq!(requests(), before + 5);
+        let writes =
+            (0..16).map(|page| Box::pin(data.write(page * 4096, vec![7; 4096].into(), Fua::Yes)));
+        assert!(
+            futures_util::future::join_all(writes)
+                .await
+                .iter()
+                .all(Result::is_ok)
+        );
+        assert!(requests() <= before + 7);
+
+        sim.set_store_outage(None, true);
+        assert!(!commits(&sim, &data, 9).await);
+        assert!(data.write(4096, vec![8; 512].into(), Fua::No).await.is_ok());
+        assert_eq!(data.read(4096, 512).await.unwrap()[0], 8);
+        sim.set_store_outage(None, false);
+        node.set(DurabilityLevel::Local).await;
+        sim.set_store_outage(None, true);
+        assert!(commits(&sim, &data, 10).await);
+    });
+}
+
+#[test]
+fn a_switch_during_a_sync_holds_after_a_restart_without_the_store() {
+    for delay_ms in (2000..2100).step_by(10) {
+        simulate(1, async move |sim, _| {
+            let node = Node::start(&sim, "a", &JournalConfig::default()).await;
+            let data = node.connect("data").await;
+            data.write(0, vec![1; 1 << 20].into(), Fua::Yes)
+                .await
+                .unwrap();
+            sim.sleep(Duration::from_millis(delay_ms)).await;
+            node.set(DurabilityLevel::Store).await;
+            sim.set_store_outage(None, true);
+            sim.crash(node.host, Crash::Process);
+            let node = Node::start(&sim, "a", &JournalConfig::default()).await;
+            assert!(
+                !commits(&sim, &node.connect("data").await, 2).await,
+                "after {delay_ms} ms"
+            );
+        });
     }
 }
 
 #[test]
 fn local_durability_loses_them() {
-    assert!((0..10).any(|seed| !survives(seed, DurabilityMode::Local, |_| ())));
+    assert!((0..10).any(|seed| !survives(seed, DurabilityLevel::Local, |_| ())));
 }
 
 #[cfg(feature = "planted")]
 #[test]
 fn a_takeover_without_a_fence_is_caught() {
-    assert!((0..40).any(|seed| !survives(seed, DurabilityMode::Ceph, |it| it.skips_fence = true)));
+    assert!((0..40).any(|seed| !survives(seed, DurabilityLevel::Ceph, |it| it.skips_fence = true)));
 }
 
 #[test]
@@ -328,7 +397,7 @@ fn a_flush_needs_ceph_or_the_store_even_after_a_restart() {
     simulate(1, async |sim, ceph| {
         let node = Node::start(&sim, "a", &using(&ceph)).await;
         let (data, other) = (node.connect("data").await, node.connect("other").await);
-        node.set(DurabilityMode::Ceph).await;
+        node.set(DurabilityLevel::Ceph).await;
         for (health, is_store_down, expected) in [
             (Health::Up, true, true),
             (Health::Down, false, true),
@@ -351,7 +420,7 @@ fn only_a_node_with_the_journal_takes_over() {
     simulate(1, async |sim, ceph| {
         let owner = Node::start(&sim, "a", &using(&ceph)).await;
         let data = owner.connect("data").await;
-        owner.set(DurabilityMode::Ceph).await;
+        owner.set(DurabilityLevel::Ceph).await;
         let plain = Node::start(&sim, "b", &JournalConfig::default()).await;
         assert!(
             plain
@@ -373,7 +442,7 @@ fn only_a_node_with_the_journal_takes_over() {
         assert!(commits(&sim, &data, 1).await);
         let format = || sim.object("nbd/data/root").unwrap()[8];
         assert_eq!(format(), 3);
-        owner.set(DurabilityMode::Local).await;
+        owner.set(DurabilityLevel::Local).await;
         assert_eq!(format(), 1);
         plain.take_over(1).await.unwrap();
         assert_eq!(content(&[plain.connect("data").await]).await[0], 1);
@@ -408,7 +477,7 @@ fn a_lost_journal_object_is_not_replayed_as_empty() {
     simulate(1, async |sim, ceph| {
         let owner = Node::start(&sim, "a", &using(&ceph)).await;
         let data = owner.connect("data").await;
-        owner.set(DurabilityMode::Ceph).await;
+        owner.set(DurabilityLevel::Ceph).await;
         sim.sleep(MINUTE).await;
         assert!(commits(&sim, &data, 1).await);
         sim.crash(owner.host, Crash::Power);

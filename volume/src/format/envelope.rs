@@ -22,6 +22,7 @@ pub(crate) fn first_reader(format: u16) -> &'static str {
     match format {
         1 | 2 => "0.1.0",
         3 => "0.2.0",
+        4 => "0.4.0",
         _ => env!("CARGO_PKG_VERSION"),
     }
 }

@@ -14,10 +14,11 @@ use world::{ETag, UnixTime};
 use super::container::ObjectRef;
 use super::envelope::Envelope;
 use super::extent::VOLUME_PAGES_MAX;
+use super::inline::Inline;
 use super::name::VolumeName;
 use crate::crypto::keys::{Secret, Wrapped};
 use crate::group::{StoredGroup, tail_segments_max};
-use crate::journal::Durability;
+use crate::journal::DurabilitySetting;
 use crate::lineage::snapshots::is_of_fork;
 use crate::{Change, GroupName, Limits, Owner, RootView, VolumeError, VolumeState};
 
@@ -27,6 +28,8 @@ pub(crate) const FORMAT: u16 = 1;
 pub(crate) const FORMAT_MEMBER: u16 = 2;
 /// The format of a root with a durability setting. Builds that would ignore the journal reject it.
 pub(crate) const FORMAT_DURABILITY: u16 = 3;
+/// The root format that adds inline segments and `store` durability.
+pub const FORMAT_INLINE: u16 = 4;
 /// Maximum segments in a root's tail (rule 26).
 pub(crate) const TAIL_SEGMENTS_MAX: usize = 64;
 /// Maximum user snapshots per volume.
@@ -44,7 +47,7 @@ const COUNT_MAX: u64 = 1 << 62;
 
 pub(crate) const ENVELOPE: Envelope = Envelope {
     magic: *b"GLIDROOT",
-    known: FORMAT_DURABILITY,
+    known: FORMAT_INLINE,
     body_bytes_max: 4 << 20,
 };
 
@@ -78,7 +81,7 @@ pub(crate) struct Root {
     pub(crate) limits: Limits,
     /// Stored after the body, and only if set (rule 32).
     #[serde(skip)]
-    pub(crate) durability: Option<Durability>,
+    pub(crate) durability: Option<DurabilitySetting>,
 }
 
 /// The state of a volume's bytes at one cut.
@@ -91,6 +94,9 @@ pub(crate) struct Content {
     pub(crate) map: Option<ObjectRef>,
     /// Segments newer than the map, oldest first.
     pub(crate) tail: Vec<TailSegment>,
+    /// Stored after the root's body. A snapshot has none.
+    #[serde(skip)]
+    pub(crate) inline: Inline,
 }
 
 /// A segment that has not been folded into the map yet.
@@ -249,8 +255,13 @@ impl Stored {
 
 impl Root {
     /// A standalone root keeps the format that older builds can read (rule 31).
-    fn format(&self) -> u16 {
+    pub(crate) fn format(&self) -> u16 {
         match self.group {
+            _ if !self.content.inline.is_empty()
+                || self.durability == Some(DurabilitySetting::Store) =>
+            {
+                FORMAT_INLINE
+            }
             _ if self.durability.is_some() => FORMAT_DURABILITY,
             Some(_) => FORMAT_MEMBER,
             None => FORMAT,
@@ -258,12 +269,48 @@ impl Root {
     }
 
     pub(crate) fn encode(&self, mac_key: Option<&Secret>) -> Vec<u8> {
-        let body = match self.durability {
-            Some(durability) => postcard::to_stdvec(&(self, durability)),
-            None => postcard::to_stdvec(self),
-        };
-        let body = body.expect("plain data always encodes");
+        self.assert_snapshots_are_stored();
+        let mut body = postcard::to_stdvec(self).expect("plain data always encodes");
+        match (self.format(), self.durability) {
+            (FORMAT_DURABILITY, Some(durability)) => {
+                body.extend(postcard::to_stdvec(&durability).expect("plain data always encodes"));
+            }
+            (format, _) => self.encode_extension(format, &mut body),
+        }
         ENVELOPE.seal(self.format(), &body, mac_key)
+    }
+
+    /// The format has no place for the inline segments of a snapshot, so they would be lost.
+    pub(crate) fn assert_snapshots_are_stored(&self) {
+        assert!(
+            self.snapshots.iter().all(|it| it.content.inline.is_empty()),
+            "a snapshot refers only to objects"
+        );
+    }
+
+    /// Appends the fields that this format has after the body.
+    pub(crate) fn encode_extension(&self, format: u16, body: &mut Vec<u8>) {
+        if format >= FORMAT_DURABILITY {
+            body.extend(postcard::to_stdvec(&self.durability).expect("plain data always encodes"));
+        }
+        if format >= FORMAT_INLINE {
+            self.content.inline.encode(&self.content.tail, body);
+        }
+    }
+
+    /// Returns the bytes that follow.
+    pub(crate) fn decode_extension<'a>(
+        &mut self,
+        format: u16,
+        mut rest: &'a [u8],
+    ) -> Option<&'a [u8]> {
+        if format >= FORMAT_DURABILITY {
+            (self.durability, rest) = postcard::take_from_bytes(rest).ok()?;
+        }
+        if format >= FORMAT_INLINE {
+            (self.content.inline, rest) = Inline::decode(&self.content.tail, rest)?;
+        }
+        Some(rest)
     }
 
     /// Parses and checks a root that was found under the volume's key.
@@ -281,6 +328,10 @@ impl Root {
         if letter.format == FORMAT_DURABILITY {
             let (durability, after) = postcard::take_from_bytes(rest).map_err(undecodable)?;
             (root.durability, rest) = (Some(durability), after);
+        } else {
+            rest = root
+                .decode_extension(letter.format, rest)
+                .ok_or_else(|| damaged("its body does not decode"))?;
         }
         if !rest.is_empty() {
             return Err(damaged("its body has trailing bytes"));
@@ -346,7 +397,7 @@ impl Root {
 
     /// Declares that no journal entry may be replayed over this root.
     pub(crate) fn end_journal_session(&mut self) {
-        self.durability = self.durability.map(Durability::without_session);
+        self.durability = self.durability.map(DurabilitySetting::without_session);
     }
 
     /// Whether another user snapshot fits.
@@ -427,6 +478,11 @@ impl Snapshot {
 }
 
 impl Content {
+    /// The part of the tail that exists as objects.
+    pub(crate) fn stored_tail(&self) -> &[TailSegment] {
+        &self.tail[..self.tail.len() - self.inline.len()]
+    }
+
     fn check(&self) -> Result<(), &'static str> {
         if self.tail.len() > TAIL_SEGMENTS_MAX {
             return Err("its tail is too long");

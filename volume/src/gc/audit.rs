@@ -44,7 +44,7 @@ impl<W: World> Volume<W> {
         let key = |kind, object| reader.volumes.address(kind, object).map(|it| it.key);
         let tail = root
             .content
-            .tail
+            .stored_tail()
             .iter()
             .map(|it| (Kind::Segment, it.object));
         let index = root.content.map.map(|index| (Kind::MapIndex, index));

@@ -97,7 +97,7 @@ impl<W: World> Bucket<W> {
             ..self.after(root)
         };
         // Keep readers of the root from following references to deleted objects.
-        (tomb.content.map, tomb.content.tail) = (None, Vec::new());
+        (tomb.content.map, tomb.content.tail, tomb.content.inline) = Default::default();
         tomb
     }
 

@@ -246,7 +246,11 @@ impl<W: World> Volume<W> {
 
     /// Deletes the uploaded segments of a cut that will not be published.
     pub async fn give_back_uploads(&self, uploads: &[Uploaded]) {
-        let segments: Vec<TailSegment> = uploads.iter().map(|it| it.in_tail(0)).collect();
+        let segments: Vec<TailSegment> = uploads
+            .iter()
+            .filter(|it| it.body.is_none())
+            .map(|it| it.in_tail(0))
+            .collect();
         self.give_back(&Fresh::default(), &segments).await;
     }
 
@@ -381,6 +385,7 @@ impl<W: World> Volume<W> {
             bucket,
             volumes,
             cache: None,
+            inline: stored.root.content.inline.clone(),
         };
         let map = load_map(&reader, stored.root.content.map.as_ref()).await?;
         let own = {

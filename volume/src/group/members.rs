@@ -16,9 +16,9 @@ use crate::format::container::ObjectRef;
 use crate::format::name::VolumeName;
 use crate::format::root::{Home, Root, State, Stored};
 use crate::lineage::snapshots;
-use crate::map::runs::Map;
+
 use crate::store::bucket::{Bucket, vanished};
-use crate::store::publish::{Plan, Published, owned, taken};
+use crate::store::publish::{Plan, Planned, Published, owned, taken};
 use crate::store::root_swap::{Swapped, SwappedAll};
 use crate::{
     BootReader, GroupName, Hold, Owner, Publish, RootView, Volume, VolumeError, VolumeState,
@@ -67,9 +67,6 @@ pub struct Taker {
     pub nonce: Id,
     pub generation: Option<u64>,
 }
-
-/// Location and contents of each map that a publish planned.
-type Planned = Vec<(Option<ObjectRef>, Map)>;
 
 impl<W: World> Bucket<W> {
     /// Opens a volume and the rest of its group for reading, at one point in time. Does not take ownership.
@@ -489,18 +486,15 @@ impl<W: World> Members<W> {
         &self,
         bases: &[Stored],
         changes: &[Publish],
-    ) -> Result<(Vec<Root>, Planned), VolumeError> {
+    ) -> Result<(Vec<Root>, Vec<Planned>), VolumeError> {
         let now_ms = self.asked().inner.bucket.world().unix_time().0;
         let members = self.volumes.iter().zip(bases).zip(changes);
         let plans =
             members.map(|((volume, base), change)| Box::pin(volume.plan(base, change, now_ms)));
         let plans = join_all(plans).await.into_iter();
         let plans = plans.collect::<Result<Vec<Plan>, VolumeError>>()?;
-        let (mut roots, mut planned) = (Vec::new(), Vec::new());
-        for Plan { root, map } in plans {
-            planned.push((root.content.map, map));
-            roots.push(root);
-        }
+        let (mut roots, planned): (Vec<_>, _) =
+            plans.into_iter().map(|it| (it.root, it.planned)).unzip();
         snapshots::apply(bases, &mut roots, changes, now_ms);
         Ok((roots, planned))
     }
@@ -530,7 +524,7 @@ impl<W: World> Members<W> {
         &self,
         stored: Vec<Stored>,
         changes: &[Publish],
-        planned: Planned,
+        planned: Vec<Planned>,
     ) -> Result<Vec<Published>, VolumeError> {
         let mut planned = planned.into_iter();
         let mut published = Vec::with_capacity(stored.len());

@@ -24,7 +24,7 @@ use crate::format::pin::Pin;
 use crate::format::root::{
     Content, NamedVolume, Parent, Root, RootOwner, State, Stored, VOLUMES_MAX,
 };
-use crate::journal::Durability;
+use crate::journal::DurabilitySetting;
 use crate::store::bucket::{Bucket, exists, vanished};
 use crate::store::retry;
 use crate::{Owner, RootView, VolumeError};
@@ -457,13 +457,14 @@ impl<W: World> Bucket<W> {
         let boot = parent.boot.as_ref();
         let is_named = |id| root.volumes.iter().any(|named| named.volume == id);
         root.boot = boot.filter(|it| is_named(it.object.volume)).copied();
-        let durability = parent.durability.filter(|it| *it != Durability::Local);
-        if durability.is_some() && !fork.inherits_journal {
-            tracing::warn!(fork = %fork.child, "the source has `ceph` durability, but this server has no journal pool, so the fork does not");
-        }
-        root.durability = durability
-            .filter(|_| fork.inherits_journal)
-            .map(Durability::without_session);
+        root.durability = match parent.durability {
+            Some(DurabilitySetting::Ceph(_)) if !fork.inherits_journal => {
+                tracing::warn!(fork = %fork.child, "the source has `ceph` durability, but this server has no journal pool, so the fork does not");
+                None
+            }
+            Some(DurabilitySetting::Local) => None,
+            other => other.map(DurabilitySetting::without_session),
+        };
         root.state = State::Detached;
         if let Some(owner) = &fork.owner {
             root.owner = Some(RootOwner::new(owner));

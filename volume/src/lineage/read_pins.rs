@@ -63,8 +63,9 @@ impl<W: World> Volume<W> {
     fn is_held(&self, now: &Root) -> bool {
         let seen = &self.inner.state.borrow().stored.root;
         let mut contents = now.snapshots.iter().map(|it| &it.content);
-        let names_all =
-            |it: &Content| it.map == seen.content.map && it.tail.starts_with(&seen.content.tail);
+        let names_all = |it: &Content| {
+            it.map == seen.content.map && it.tail.starts_with(seen.content.stored_tail())
+        };
         let is_named = names_all(&now.content) || contents.any(names_all);
         now.volume == seen.volume && is_named
     }

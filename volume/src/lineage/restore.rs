@@ -173,6 +173,8 @@ impl<W: World> Bucket<W> {
         let snapshot = self.snapshot_of(name.clone(), base.clone(), &wanted.snapshot);
         let snapshot = Box::pin(snapshot).await?;
         let volume: Volume<W> = snapshot.ok_or_else(|| outrun(&base.root))?;
+        // The replaced state becomes a snapshot, which refers only to objects.
+        Box::pin(volume.spill(base.root.content.inline.segments())).await?;
         root.content.map = Some(Box::pin(volume.restored_map(base, &root)).await?);
         Ok(root)
     }
@@ -299,6 +301,7 @@ fn restored(base: &Root, wanted: &Restore, nonce: Id, now_ms: u64) -> Result<Roo
     let mut root = base.clone();
     let mut before = base.content.clone();
     before.cut_time_ms = now_ms;
+    before.inline = crate::format::inline::Inline::default();
     root.snapshots.push(Snapshot {
         id: wanted.id.0,
         name: wanted.before.clone(),

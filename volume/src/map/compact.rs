@@ -269,16 +269,16 @@ impl<W: World> Volume<W> {
         if !has_room(&runs) {
             return None;
         }
-        let long = tail.segments().count() >= patience.tail_segments.min(segments_max)
+        // A run must not refer to an inline segment, which may never become an object.
+        let stored = state.stored.root.content.stored_tail();
+        let long = stored.len() >= patience.tail_segments.min(segments_max)
             || tail.extents_count() >= patience.tail_extents;
 
         // While a full merge is impossible, folding would add a useless run per publish.
-        let hides = self.aside(&runs).is_empty()
-            && tail.segments().count() > 0
-            && hides_too_much(&state, &runs, &patience);
-        (long || hides).then(|| FoldWork {
-            segments: tail.segments().copied().collect(),
-            extents: tail.extents(),
+        let hides = self.aside(&runs).is_empty() && hides_too_much(&state, &runs, &patience);
+        (!stored.is_empty() && (long || hides)).then(|| FoldWork {
+            segments: stored.to_vec(),
+            extents: tail.of_segments(0..stored.len()).collect(),
             zeros: zeros_over(&runs),
             hides,
         })

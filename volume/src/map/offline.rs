@@ -54,6 +54,8 @@ struct Layers {
     objects: Vec<Option<[u8; 16]>>,
     has_boot: bool,
     blobs: Vec<BlobId>,
+    /// The last blobs describe the inline segments, which the next publish may replace.
+    inline_blobs: usize,
     manifest: BlobId,
 }
 
@@ -113,7 +115,7 @@ impl Layers {
         };
         let objects: Vec<_> = [root.content.map.map(|it| it.id)]
             .into_iter()
-            .chain(now.tail.segments().map(|it| Some(it.id())))
+            .chain(root.content.stored_tail().iter().map(|it| Some(it.id())))
             .collect();
         let mut fills = Vec::new();
         if !is_intact || self.objects.is_empty() || !objects.starts_with(&self.objects) {
@@ -129,7 +131,15 @@ impl Layers {
                     .flat_map(|it| it.said_by_runs(root.content.map.as_ref(), all)),
             ));
         }
-        fills.extend(blobs(now.tail.since(self.objects.len().saturating_sub(1))));
+        let stored = root.content.stored_tail().len();
+        fills.extend(blobs(
+            now.tail
+                .of_segments(self.objects.len().saturating_sub(1)..stored),
+        ));
+        let inline = Vec::from_iter(blobs(now.tail.since(stored)));
+        self.blobs.truncate(self.blobs.len() - self.inline_blobs);
+        self.inline_blobs = inline.len();
+        fills.extend(inline);
         self.blobs.extend(fills.iter().map(|(key, _)| key.object.0));
         (self.objects, self.manifest) = (objects, manifest_id);
         let manifest = Manifest {

@@ -79,11 +79,6 @@ impl Tail {
         zeros.map(|piece| piece.pages.bytes()).sum()
     }
 
-    /// All extents, sorted by address.
-    pub(crate) fn extents(&self) -> Vec<Extent> {
-        self.pieces.iter().map(|it| self.extent(it)).collect()
-    }
-
     /// The segment's data extents that no later segment shadows, sorted by address.
     pub(crate) fn of_segment(&self, segment: Id) -> Vec<Extent> {
         let all = self.pieces.iter().map(|it| self.extent(it));
@@ -93,9 +88,14 @@ impl Tail {
 
     /// The visible extents, including zeros, of the segments from index `first` on.
     pub(crate) fn since(&self, first: usize) -> impl Iterator<Item = Extent> {
+        self.of_segments(first..self.segments.len())
+    }
+
+    /// The visible extents, including zeros, of the segments at these indexes, sorted by address.
+    pub(crate) fn of_segments(&self, indexes: Range<usize>) -> impl Iterator<Item = Extent> {
         self.pieces
             .iter()
-            .filter(move |it| usize::from(it.segment) >= first)
+            .filter(move |it| indexes.contains(&usize::from(it.segment)))
             .map(|it| self.extent(it))
     }
 
@@ -148,6 +148,17 @@ impl Tail {
         self.pieces.shrink_to_fit();
     }
 
+    /// Drops the youngest segments that are not `kept`. The next [`Tail::push`] must cover all of their pages, because the
+    /// tail does not retain what they shadowed.
+    pub(crate) fn truncate(&mut self, kept: impl Fn(Id) -> bool) {
+        let count = self.segments().take_while(|it| kept(Id(it.id()))).count();
+        if count < self.segments.len() {
+            self.segments.truncate(count);
+            self.pieces
+                .retain(|piece| usize::from(piece.segment) < count);
+        }
+    }
+
     /// The extents that would result from [`Tail::keep`] and a [`Tail::push`] of each of `new`, with no limit on the
     /// segment count.
     pub(crate) fn with(&self, kept: impl Fn(Id) -> bool, new: &[&[Extent]]) -> Vec<Extent> {
@@ -196,6 +207,11 @@ impl Tail {
             spot,
         }
     }
+}
+
+/// [`covered`] for extents.
+pub(crate) fn overlaid(under: &[Extent], over: &[Extent]) -> Vec<Extent> {
+    covered(under, over.iter().copied(), |it| it.pages, Extent::part)
 }
 
 /// Overlays `over` on `under`. Each input, and the result, is disjoint and sorted by address. `part` clips an item like
@@ -312,7 +328,7 @@ mod tests {
             let foreseen = tail.with(|id| id.0[0] >= fold, &lists);
             tail.keep(|id| id.0[0] >= fold);
             new.iter().for_each(|(number, extents)| tail.push(reference(*number), extents));
-            prop_assert_eq!(foreseen, tail.extents());
+            prop_assert_eq!(foreseen, tail.since(0).collect::<Vec<_>>());
         }
 
         #[test]

@@ -54,7 +54,7 @@ impl<W: World> Maker<W> {
 
     /// Forgets a name that was never uploaded. Otherwise it would stay tracked and cause a needless DELETE when the
     /// volume is released.
-    fn unused(&self, name: ObjectName) {
+    pub(crate) fn unused(&self, name: ObjectName) {
         self.fresh.borrow_mut().remove(&name.id.0);
         self.made.borrow_mut().remove(&name.id.0);
     }

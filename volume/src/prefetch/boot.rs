@@ -180,6 +180,7 @@ impl<W: World> BootReader<W> {
                 bucket: bucket.clone(),
                 volumes: Rc::new(volumes),
                 cache: None,
+                inline: root.content.inline.clone(),
             },
             object,
             pieces: pieces.collect(),

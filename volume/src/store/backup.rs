@@ -360,6 +360,7 @@ impl<W: World, T: Store> Backup<'_, W, T> {
             bucket: source.clone(),
             volumes: Volumes::new(root, source.prefix_keys())?.into(),
             cache: None,
+            inline: root.content.inline.clone(),
         };
         let ledger = load_map(&reader, root.content.map.as_ref()).await?.ledger;
         let table = entries(&reader, &ledger).await?;
@@ -379,7 +380,7 @@ impl<W: World, T: Store> Backup<'_, W, T> {
         }
         let tail = root
             .content
-            .tail
+            .stored_tail()
             .iter()
             .map(|it| (Kind::Segment, it.object))
             .filter(|it| it.1.volume == root.volume);

@@ -458,6 +458,7 @@ impl<W: World> Bucket<W> {
                 cut_time_ms: self.world.unix_time().0,
                 map: None,
                 tail: Vec::new(),
+                inline: crate::format::inline::Inline::default(),
             },
             volumes: vec![NamedVolume {
                 volume,
@@ -501,6 +502,7 @@ impl<W: World> Bucket<W> {
             bucket: self.clone(),
             volumes: Rc::clone(&volumes),
             cache: None,
+            inline: stored.root.content.inline.clone(),
         };
         let content = &stored.root.content;
         let (map, tail) = futures_util::future::try_join(

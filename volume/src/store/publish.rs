@@ -25,6 +25,7 @@ use crate::format::extent::Extent;
 use crate::format::root::{Boot, Root, RootOwner, State, Stored, TailSegment};
 use crate::gc::ledger::{Dead, News, ObjectId, Tally};
 use crate::gc::ledger_store::{Change, keep};
+use crate::inline::TailChange;
 use crate::map::compact::{fold, zeros_over};
 use crate::map::runs::{Map, MapIndex, Run};
 use crate::{Hold, Owner, Publish, RootView, Uploaded, Volume, VolumeError, VolumeState};
@@ -64,7 +65,14 @@ impl Publish {
 /// The root that a publish will write, and its map.
 pub(crate) struct Plan {
     pub(crate) root: Root,
-    pub(crate) map: Map,
+    pub(crate) planned: Planned,
+}
+
+/// What installing a planned root needs.
+pub(crate) struct Planned {
+    index: Option<ObjectRef>,
+    map: Map,
+    segments: Vec<Uploaded>,
 }
 
 impl<W: World> Volume<W> {
@@ -151,9 +159,9 @@ impl<W: World> Volume<W> {
             fresh,
         } = published;
         let tail = &stored.root.content.tail;
-        state
-            .tail
-            .keep(|id| tail.iter().any(|segment| segment.id() == id.0));
+        let is_listed = |id: Id| tail.iter().any(|segment| segment.id() == id.0);
+        state.tail.keep(is_listed);
+        state.tail.truncate(is_listed);
         for (segment, extents) in fresh {
             if !state.tail.holds(Id(segment.id())) {
                 state.tail.push(segment, &extents);
@@ -266,8 +274,14 @@ impl<W: World> Volume<W> {
         if root.state == State::Detached {
             root.end_journal_session();
         }
-        let new: Vec<&Uploaded> = new_segments(&base.root, change).collect();
-        if self.must_fold(base, &new) {
+        let mut tail = Box::pin(self.merge_inline(
+            &base.root,
+            new_segments(&base.root, change).cloned().collect(),
+        ))
+        .await?;
+        tail.folds = self.must_fold(base, &tail);
+        root.content.inline = Box::pin(self.carry_or_spill(base, &root, change, &tail)).await?;
+        if tail.folds {
             Box::pin(self.make_room()).await?;
         }
         let (mut shape, mut tallies, maker) = {
@@ -276,10 +290,11 @@ impl<W: World> Volume<W> {
             let tallies: Vec<Tally> = tallies.into_iter().cloned().collect();
             (shape, tallies, self.maker(&state))
         };
-        let cut = root.content.cut_seq;
+        let (cut, new) = (root.content.cut_seq, &tail.new);
+        shape.tail.truncate(shape.tail.len() - tail.replaced);
         // Check again: compaction may have folded the tail meanwhile. No other task can grow it.
-        if self.must_fold(base, &new) {
-            let extents = self.tail_with(&shape.tail, &new);
+        if tail.folds && self.must_fold(base, &tail) {
+            let extents = self.tail_with(&shape.tail, new);
             let all = shape.tail.iter().copied();
             let all = all.chain(new.iter().map(|new| new.in_tail(cut)));
             let all: Vec<TailSegment> = all.collect();
@@ -307,13 +322,18 @@ impl<W: World> Volume<W> {
             root.content.map = Some(reference);
             map
         };
-        Ok(Plan { root, map })
+        let planned = Planned {
+            index: root.content.map,
+            map,
+            segments: tail.new,
+        };
+        Ok(Plan { root, planned })
     }
 
     /// Whether the tail would grow beyond its bound.
-    fn must_fold(&self, base: &Stored, new: &[&Uploaded]) -> bool {
+    fn must_fold(&self, base: &Stored, TailChange { replaced, new, .. }: &TailChange) -> bool {
         let state = self.inner.state.borrow();
-        let segments = state.shape().0.tail.len() + new.len();
+        let segments = state.shape().0.tail.len() + new.len() - replaced;
         let extents: usize = new.iter().map(|new| new.extents.len()).sum();
         segments > base.tail_max() || state.tail.extents_count() + extents > TAIL_EXTENTS_MAX
     }
@@ -374,7 +394,7 @@ impl<W: World> Volume<W> {
     }
 
     /// The extents of the `kept` tail segments, overlaid with `new`.
-    fn tail_with(&self, kept: &[TailSegment], new: &[&Uploaded]) -> Vec<Extent> {
+    fn tail_with(&self, kept: &[TailSegment], new: &[Uploaded]) -> Vec<Extent> {
         let tail = &self.inner.state.borrow().tail;
         let new: Vec<&[Extent]> = new.iter().map(|segment| &*segment.extents).collect();
         tail.with(|id| kept.iter().any(|segment| segment.id() == id.0), &new)
@@ -386,15 +406,16 @@ impl<W: World> Volume<W> {
         &self,
         stored: Stored,
         change: &Publish,
-        planned: Option<(Option<ObjectRef>, Map)>,
+        planned: Option<Planned>,
     ) -> Result<Published, VolumeError> {
-        let reader = self.reader(&self.inner.state.borrow());
+        let mut reader = self.reader(&self.inner.state.borrow());
+        reader.inline = stored.root.content.inline.clone();
         // The root is published, so its newest key can now encrypt objects.
         let prefix_keys = self.inner.bucket.prefix_keys();
         reader.volumes.learn(&stored.root, prefix_keys)?;
         let content = &stored.root.content;
-        let map = match planned {
-            Some((reference, map)) if reference == content.map => map,
+        let map = match &planned {
+            Some(it) if it.index == content.map => it.map.clone(),
             _ if self.inner.state.borrow().stored.root.content.map == content.map => {
                 self.inner.state.borrow().map.clone()
             }
@@ -411,8 +432,11 @@ impl<W: World> Volume<W> {
             let (known, unknown): (Vec<TailSegment>, _) =
                 content.tail.iter().partition(|it| tail.holds(Id(it.id())));
             let oldest = &content.tail[..known.len()];
-            let youngest = tail.segments().skip(tail.segments().count() - known.len());
-            if !oldest.iter().eq(youngest) {
+            // A fold drops the oldest segments, and a merge the inline ones.
+            let before = &self.inner.state.borrow().stored.root.content;
+            let mut ends =
+                (before.stored_tail().len()..=before.tail.len()).map(|end| &before.tail[..end]);
+            if !ends.any(|it| it.ends_with(oldest)) {
                 let what = "its tail does not continue the previous one";
                 return Err(VolumeError::damaged(&self.inner.name.root_key(), what));
             }
@@ -420,8 +444,12 @@ impl<W: World> Volume<W> {
         };
         let mut fresh = Vec::with_capacity(unknown.len());
         for segment in unknown {
-            let mut known = change.segments.iter();
+            let mut known = planned
+                .iter()
+                .flat_map(|it| &it.segments)
+                .chain(&change.segments);
             let extents = match known.find(|it| it.reference == segment.object) {
+                Some(known) if known.body.is_some() => Rc::clone(&known.extents),
                 Some(known) => {
                     reader.bucket.keep_index(&segment.object, || {
                         crate::format::segment::index(&known.extents)

@@ -190,6 +190,8 @@ pub(crate) struct Reader<W: World> {
     pub(crate) volumes: Rc<Volumes>,
     /// The SSD cache for map nodes, if the volume is exported.
     pub(crate) cache: Option<Cache<W>>,
+    /// The segments that have no object.
+    pub(crate) inline: crate::format::inline::Inline,
 }
 
 impl<W: World> Reader<W> {
@@ -207,6 +209,11 @@ impl<W: World> Reader<W> {
         object: ObjectName,
         range: Range<u32>,
     ) -> Result<Bytes, VolumeError> {
+        if let Some(body) = self.inline.body(object.id) {
+            let range = range.start as usize..range.end as usize;
+            let part = body.get(range).map(|it| body.slice_ref(it));
+            return part.ok_or_else(|| VolumeError::damaged(&self.volumes.root_key(), TOO_SHORT));
+        }
         let key = self.volumes.address(kind, object)?.key;
         let part = Part::Range(u64::from(range.start)..u64::from(range.end));
         let (world, store) = (self.bucket.world(), self.bucket.store());

@@ -103,6 +103,7 @@ impl<W: World> Repair<W> {
             bucket: bucket.clone(),
             volumes: Rc::clone(&volumes),
             cache: None,
+            inline: stored.root.content.inline.clone(),
         };
         let (map, uncertain) =
             match readable(load_map(&reader, stored.root.content.map.as_ref()).await)? {

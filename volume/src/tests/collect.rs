@@ -26,19 +26,19 @@ pub(super) fn compact_all(node: &Node, volume: &Volume<TestWorld>) {
     node.world.run(done).expect("compacted");
 }
 
-fn collect(node: &Node, volume: &Volume<TestWorld>, deletes: Deletes) -> Collected {
+pub(super) fn collect(node: &Node, volume: &Volume<TestWorld>, deletes: Deletes) -> Collected {
     let volume = volume.clone();
     let done = async move { volume.collect(&MaintenanceConfig::default(), deletes).await };
     node.world.run(done).expect("collected")
 }
 
-fn sweep(node: &Node, volume: &Volume<TestWorld>, scope: Scope) -> Swept {
+pub(super) fn sweep(node: &Node, volume: &Volume<TestWorld>, scope: Scope) -> Swept {
     let volume = volume.clone();
     let done = async move { volume.sweep(scope, Deletes::Really).await };
     node.world.run(done).expect("swept")
 }
 
-fn audit(node: &Node, volume: &Volume<TestWorld>) -> Audit {
+pub(super) fn audit(node: &Node, volume: &Volume<TestWorld>) -> Audit {
     let volume = volume.clone();
     let audit = node.world.run(async move { volume.audit().await });
     let audit = audit.expect("audited");
@@ -46,13 +46,13 @@ fn audit(node: &Node, volume: &Volume<TestWorld>) -> Audit {
     audit
 }
 
-fn take(node: &Node, volume: &Volume<TestWorld>, owner: u8, force: Option<Epoch>) {
+pub(super) fn take(node: &Node, volume: &Volume<TestWorld>, owner: u8, force: Option<Epoch>) {
     let (volume, nonce) = (volume.clone(), node.nonce());
     let take = async move { volume.take(&Node::owner(owner), nonce, force).await };
     node.world.run(take).expect("taken");
 }
 
-fn fork(node: &Node, child: &'static str, number: u8) {
+pub(super) fn fork(node: &Node, child: &'static str, number: u8) {
     let fork = Fork::new("a", None, child, Id([number; 16]), Id([!number; 16]));
     let (bucket, fork) = (node.bucket.clone(), fork.expect("names"));
     let made = node.world.run(async move { bucket.fork(&fork).await });

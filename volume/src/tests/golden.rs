@@ -7,6 +7,7 @@ use crate::crypto::keys::{Secret, Wrapped};
 use crate::format::container::{self, Hash, Sealer, Target};
 use crate::format::envelope::Envelope;
 use crate::format::extent::{Extent, Spot};
+use crate::format::inline::Inline;
 use crate::format::pin::{Pin, Reader};
 use crate::format::root::{
     self, Boot, Content, DataKey, GroupRef, Image, NamedVolume, Parent, Predecessor, Root,
@@ -15,6 +16,7 @@ use crate::format::root::{
 use crate::format::segment;
 use crate::gc::ledger::{Chunk, Dead, Entry, Ledger, Table, Totals};
 use crate::group::{Group, Member, Phase};
+use crate::journal::DurabilitySetting;
 use crate::map::leaf::{Directory, Leaf, LeafBuilder, LeafRow};
 use crate::map::runs::{MapIndex, Part, Run};
 
@@ -79,6 +81,7 @@ fn content(map: u8) -> Content {
         cut_time_ms: 1_795_132_800_000,
         map: Some(reference(map)),
         tail: vec![tail_segment(map + 1), tail_segment(map + 2)],
+        inline: Inline::default(),
     }
 }
 
@@ -184,6 +187,41 @@ fn golden_roots() {
     let golden = golden!("root-2-member");
     assert_golden("root-2-member", &member.encode(None), &golden);
     assert_eq!(Root::decode(&name, &golden, None).expect("reads"), member);
+}
+
+fn with_inline(mut root: Root) -> Root {
+    let youngest = &mut root.content.tail[1].object;
+    (youngest.bytes, youngest.offset, youngest.stored) = (200, 150, 50);
+    root.content.inline = [(*youngest, vec![0x1e; 200].into())].into_iter().collect();
+    root.durability = Some(DurabilitySetting::Store);
+    root
+}
+
+#[test]
+fn golden_inline_segments() {
+    let (name, root) = (
+        VolumeName::parse("vm-alice").expect("a name"),
+        with_inline(full_root(Vec::new())),
+    );
+    let golden = golden!("root-4-inline");
+    assert_golden("root-4-inline", &root.encode(None), &golden);
+    assert_eq!(Root::decode(&name, &golden, None).expect("reads"), root);
+}
+
+#[test]
+fn golden_inline_segments_of_a_group() {
+    let mut group = group(Phase::Formed, &[]);
+    group.members[1].root = group.members[1].root.take().map(with_inline);
+    let golden = golden!("group-4-inline");
+    assert_golden(
+        "group-4-inline",
+        &group.encode(None).expect("small"),
+        &golden,
+    );
+    assert_eq!(
+        Group::decode(Id([8; 16]), &golden, None).expect("reads"),
+        group
+    );
 }
 
 /// A member's own root is not authoritative, so a build without group support must reject it.

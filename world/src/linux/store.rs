@@ -13,6 +13,7 @@
 
 mod aws_credentials;
 mod aws_profile;
+mod bulk;
 mod checksum;
 mod clients;
 mod cloud;
@@ -208,6 +209,9 @@ impl LinuxStore {
         let permit = self.lanes[lane as usize].acquire().await.ok();
         let task = match (request, &self.backend) {
             (Request::Cloud(future), _) => self.edge.spawn(future),
+            (Request::Upload(bytes, future), _) => {
+                bulk::runtime_for(bytes).unwrap_or(&self.edge).spawn(future)
+            }
             (Request::Files(work), Backend::Files(files)) => {
                 let files = Arc::clone(files);
                 self.edge.spawn_blocking(move || work(&files))
@@ -240,10 +244,13 @@ impl LinuxStore {
 
 /// Work for the edge runtime: a future for a cloud store or RADOS, or a blocking call for a directory.
 enum Request<T> {
-    Cloud(Pin<Box<dyn Future<Output = Result<T, Failure>> + Send>>),
+    Cloud(CloudWork<T>),
+    /// With the size of its body.
+    Upload(usize, CloudWork<T>),
     Files(FilesWork<T>),
 }
 
+type CloudWork<T> = Pin<Box<dyn Future<Output = Result<T, Failure>> + Send>>;
 type FilesWork<T> = Box<dyn FnOnce(&Files) -> Result<T, Failure> + Send>;
 
 struct GivenUpOnDrop<T>(JoinHandle<T>);
@@ -286,7 +293,10 @@ impl Store for LinuxStore {
         let request = match &self.backend {
             Backend::Cloud(cloud) => {
                 let cloud = Arc::clone(cloud);
-                Request::Cloud(Box::pin(async move { cloud.create(&name, body).await }))
+                Request::Upload(
+                    body.len(),
+                    Box::pin(async move { cloud.create(&name, body).await }),
+                )
             }
             Backend::Files(_) => Request::Files(Box::new(move |files| files.create(&name, &body))),
             Backend::Rados(rados) => rados.request(move |it| it.create(&name, &body)),

@@ -68,6 +68,9 @@ pub(crate) struct Policy {
     /// Run only on nodes with this label. Repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = input::label)]
     on: Vec<(String, String)>,
+    /// Give each instance these devices of its node, such as gpu or gpu=2; a count of 0 removes them. Repeatable
+    #[arg(long = "device", value_name = "NAME[=COUNT]", value_parser = input::device)]
+    devices: Vec<(Name, u32)>,
     /// Route these HTTP requests to the function
     #[arg(long, value_name = "[HOST][:PORT][/PATH]")]
     http: Option<String>,
@@ -127,6 +130,8 @@ impl Policy {
         spec.queue_max = self.queue_max.unwrap_or(spec.queue_max);
         spec.retries = self.retries.unwrap_or(spec.retries);
         set_or_clear(&mut spec.http_token, self.http_token);
+        spec.devices.extend(self.devices);
+        spec.devices.retain(|_, count| *count > 0);
         spec.egress = self
             .egress
             .policy()

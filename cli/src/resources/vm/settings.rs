@@ -82,9 +82,9 @@ pub(super) struct Settings {
     /// Set an environment variable to the value of a secret
     #[arg(long = "secret", value_name = "KEY=SECRET", value_parser = input::label)]
     secrets: Vec<(String, String)>,
-    /// `replicated` makes flushed writes survive the loss of the node, and needs Ceph [default: glidefs]
+    /// With `durable` or `replicated`, flushed writes survive the loss of the node; the latter is faster and needs Ceph [default: glidefs]
     #[arg(long, value_name = "CLASS")]
-    storage_class: Option<blixard_api::storage::Class>,
+    storage_class: Option<blixard_api::storage::Backing>,
     /// After its node fails: `auto` restarts it elsewhere, `lossless` only if no flushed write can be lost, and `manual` waits [default: auto]
     #[arg(long, value_name = "POLICY", value_parser = input::failover)]
     failover: Option<blixard_api::failover::Failover>,
@@ -112,6 +112,9 @@ pub(super) struct Settings {
     /// Mount a directory of the node over virtiofs
     #[arg(long = "share", value_name = "SOURCE:TARGET[:ro]", value_parser = input::share)]
     shares: Vec<blixard_api::definition::Share>,
+    /// Pass through PCI devices from a node's [devices] table, such as gpu or gpu=2. Repeatable
+    #[arg(long = "device", value_name = "NAME[=COUNT]", value_parser = input::device)]
+    devices: Vec<(Name, u32)>,
     /// Replace the entrypoint of an OCI image, or give the `base` image one
     #[arg(last = true)]
     command: Vec<String>,
@@ -162,7 +165,7 @@ impl Settings {
             "user_data": self.user_data,
             "hostname": self.hostname,
             "secrets": BTreeMap::from_iter(self.secrets.clone()),
-            "storage_class": self.storage_class,
+            "storage_class": self.storage_class.as_ref().map(ToString::to_string),
             "failover": self.failover,
             "env": input::variables(&self.env_file, &self.env),
             "health": self.health.clone().or(health_command),
@@ -174,6 +177,7 @@ impl Settings {
         } else {
             "command"
         }] = json!(self.command);
+        table["devices"] = json!(BTreeMap::from_iter(self.devices.clone()));
         table["egress"] = json!(self.egress.policy());
         (table["user"], table["restart"]) = (json!(self.user), json!(self.restart_policy));
         if let Some(fields) = table.as_object_mut() {
@@ -200,7 +204,10 @@ impl Settings {
     }
 
     pub(super) fn definition(&self, mut table: Value) -> Result<VmDefinition, Failure> {
-        let settings = serde_json::from_value::<blixard_api::definition::VmSettings>(table.clone());
+        let mut settings = table.clone();
+        // Only a whole definition knows every name of a class.
+        settings["storage_class"] = Value::Null;
+        let settings = serde_json::from_value::<blixard_api::definition::VmSettings>(settings);
         if self.idle_after.is_some() && settings.is_ok_and(|it| it.suspend_obstacle().is_some()) {
             table["idle"]["then"] = "sleep".into();
         }

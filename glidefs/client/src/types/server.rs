@@ -61,3 +61,12 @@ pub struct ErrorBody {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<ExportDocument>,
 }
+
+/// The request and the response of `PUT /api/formats`.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
+#[non_exhaustive]
+pub struct FormatsDocument {
+    /// In the request, the newest root format that every node of the orchestrator reads. In the response, the newest
+    /// that this server reads.
+    pub root: u16,
+}

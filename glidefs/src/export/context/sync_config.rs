@@ -42,3 +42,13 @@ impl Default for SyncConfig {
         }
     }
 }
+
+/// Ways to save PUTs. The server turns both on unless it is configured otherwise.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SyncOptions {
+    /// Small cuts are published inline, in root format 4. A volume with `store` durability does that in any case.
+    pub inlines: bool,
+    /// A cut of up to three times `blocks_per_batch` becomes one segment, unless a client waits for it.
+    pub joins_segments: bool,
+}

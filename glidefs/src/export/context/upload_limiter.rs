@@ -65,10 +65,7 @@ impl UploadLimiter {
 
     /// Waits until an upload of `bytes` may start. Cancel-safe.
     pub(crate) async fn acquire(&self, bytes: u64, priority: Priority) -> UploadPermit<'_> {
-        let cost = bytes.clamp(
-            self.segment_bytes / UPLOADS_PER_SEGMENT_MAX,
-            self.segment_bytes,
-        );
+        let cost = bytes.max(self.segment_bytes / UPLOADS_PER_SEGMENT_MAX);
         let woken = Rc::new(Notify::new());
         let ticket = self
             .state
@@ -101,7 +98,8 @@ impl UploadLimiter {
         // No full segment fits into the extra half, so a bulk upload leaves room for small ones.
         let budget = state.window.limit as u64 * self.segment_bytes + self.segment_bytes / 2;
         let (ticket, woken) = state.queue.next(budget)?;
-        let is_full = state.bytes + ticket.cost > budget;
+        // A joined segment may exceed the whole budget, and then goes alone.
+        let is_full = state.requests > 0 && state.bytes + ticket.cost > budget;
         state.window.round.was_full |= is_full;
         (!is_full && state.requests < REQUESTS_MAX).then(|| {
             woken.notify_one();

@@ -8,7 +8,7 @@ use glidefs_volume::{Members, Volume};
 use world::World;
 
 use super::{nonce, object_names, pool_id, store};
-use crate::control::DurabilityMode;
+use crate::control::DurabilityLevel;
 use crate::export::context::ShardContext;
 use crate::export::open::decide::Records;
 use crate::export::open::options::IfJournalLost;
@@ -26,7 +26,7 @@ pub(in crate::export) async fn check_access<W: World>(
     members: &Members<W>,
     if_lost: IfJournalLost,
 ) -> Result<Option<IfJournalLost>, ConnectError> {
-    if context.journal.mode_of(members.volumes()) == DurabilityMode::Local {
+    if context.journal.mode_of(members.volumes()) != DurabilityLevel::Ceph {
         return Ok(Some(if_lost));
     }
     let name = members.asked().root().name;
@@ -123,7 +123,7 @@ pub(in crate::export) async fn recover<W: World>(
     if entries.is_empty() {
         return Ok(());
     }
-    let (writes, nonce) = (entries.len(), nonce(&context.world, DurabilityMode::Ceph));
+    let (writes, nonce) = (entries.len(), nonce(&context.world, DurabilityLevel::Ceph));
     let mut changes = Vec::new();
     for volume in members.volumes() {
         let root = volume.root();

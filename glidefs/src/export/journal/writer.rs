@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use blockcache::Seq;
 use futures_util::future::try_join_all;
-use glidefs_volume::journal::{Codec, Durability, Entry, Session};
+use glidefs_volume::journal::{Codec, DurabilitySetting, Entry, Session};
 use world::World;
 use world::journal::{Change, WriterId};
 use world::race::race;
 
 use super::{Journal, Member, OBJECTS, SEND_BYTES_MIN, object_names, pool_id, store};
 use crate::backoff::Backoff;
-use crate::control::DurabilityMode;
+use crate::control::DurabilityLevel;
 use crate::export::context::ShardContext;
 use crate::export::{Export, Role};
 
@@ -69,15 +69,18 @@ impl<W: World> Writer<W> {
                 .set_mode(self.context.journal.mode_of(&volumes));
         }
         while self.is_open() {
-            if self.journal.mode() == DurabilityMode::Local {
-                // Without a setting, the root keeps the format that older releases read.
-                let setting = (self.context.journal.default == DurabilityMode::Ceph)
-                    .then_some(Durability::Local);
+            let mode = self.journal.mode();
+            if mode != DurabilityLevel::Ceph {
+                let setting = match mode {
+                    DurabilityLevel::Store => Some(DurabilitySetting::Store),
+                    // Without a setting, the root keeps the format that older releases read.
+                    _ => (self.context.journal.default_level() != mode)
+                        .then_some(DurabilitySetting::Local),
+                };
                 if self.publish(setting).await {
                     self.remove_objects().await;
                 }
-                self.until(|| self.journal.mode() == DurabilityMode::Ceph)
-                    .await;
+                self.until(|| self.journal.mode() != mode).await;
                 continue;
             }
             let outcome = Box::pin(self.session()).await;
@@ -118,7 +121,10 @@ impl<W: World> Writer<W> {
             .map_err(|error| error.to_string())?;
         // Each write from here on is queued, and the publish covers all earlier ones.
         self.journal.queue.replace(Some(VecDeque::new()));
-        if !self.publish(Some(Durability::Ceph(Some(session)))).await {
+        if !self
+            .publish(Some(DurabilitySetting::Ceph(Some(session))))
+            .await
+        {
             return Ok(());
         }
         try_join_all((0..OBJECTS).map(|object| self.change(object, Change::Clear))).await?;
@@ -135,7 +141,7 @@ impl<W: World> Writer<W> {
         let journal = Rc::clone(&self.journal);
         let mut objects: [Usage; OBJECTS] = Default::default();
         let (mut current, mut number, mut published) = (0, 0, Vec::new());
-        while self.is_open() && journal.mode() == DurabilityMode::Ceph && number < u32::MAX {
+        while self.is_open() && journal.mode() == DurabilityLevel::Ceph && number < u32::MAX {
             let now: Vec<Seq> = journal.members.iter().map(Member::published).collect();
             if let Some(object) = objects.iter().position(|it| {
                 it.bytes > 0 && it.last.iter().zip(&now).all(|(last, cut)| last <= cut)
@@ -227,20 +233,20 @@ impl<W: World> Writer<W> {
                 "cannot write the Ceph journal; flushes wait for a publish (docs/runbooks/ceph.md)"
             );
         }
-        self.publish(Some(Durability::Ceph(None))).await;
+        self.publish(Some(DurabilitySetting::Ceph(None))).await;
         self.failures = self.failures.saturating_add(1);
         let mut jitter = [0; 4];
         self.context.world.fill_random(&mut jitter);
         let pause = RESTART.wait(self.failures, u32::from_le_bytes(jitter), None);
         race(
             self.context.world.sleep(pause),
-            self.until(|| self.journal.mode() == DurabilityMode::Local),
+            self.until(|| self.journal.mode() != DurabilityLevel::Ceph),
         )
         .await;
     }
 
     /// Records `durability` in the root, with a cut that covers every write so far. False if the export ends first.
-    async fn publish(&self, durability: Option<Durability>) -> bool {
+    async fn publish(&self, durability: Option<DurabilitySetting>) -> bool {
         let journal = &self.journal;
         journal.next.set(Some(durability));
         journal

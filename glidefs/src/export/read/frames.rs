@@ -104,6 +104,13 @@ pub(crate) struct Piece {
 }
 
 impl Piece {
+    fn copy(&self, frame: &[u8], part: &mut [u8]) -> Result<(), VolumeError> {
+        let from = index(u64::from(self.skip) * PAGE_BYTES);
+        let found = frame.get(from..from + index(self.run.bytes()));
+        part.copy_from_slice(found.ok_or_else(|| short_frame(&self.frame))?);
+        Ok(())
+    }
+
     /// The page range relative to the frame.
     fn pages(&self) -> Range<u32> {
         self.skip..self.skip + u32::try_from(self.run.pages()).expect("a frame has few pages")
@@ -308,6 +315,11 @@ impl<W: World> Frames<W> {
         if let Some(first) = pieces.first() {
             volume.note_read(first.run);
         }
+        // These must not wait in the fetch queue, because the next publish may replace their segment.
+        let inline = Vec::from_iter(pieces.extract_if(.., |it| volume.is_inline(&it.frame)));
+        if !inline.is_empty() {
+            Box::pin(read_inline(volume, &inline, whole, out)).await?;
+        }
         let mut pieces = self.without_woken(volume, pieces, whole, out).await;
         let lacks = |piece: &mut Piece| !self.is_of_cache(piece);
         let mut lacking: Vec<Piece> = pieces.extract_if(.., lacks).collect();
@@ -424,7 +436,9 @@ impl<W: World> Frames<W> {
         };
         let piece = Piece { run, skip, frame };
         let volume = self.volume()?;
-        let lacks = self.misses(&piece) && !volume.is_foreseen(run, |_| false);
+        let lacks = self.misses(&piece)
+            && !volume.is_inline(&piece.frame)
+            && !volume.is_foreseen(run, |_| false);
         (lacks && !parent_log::has(&self.lineage, &volume, &piece)).then_some(piece.frame)
     }
 
@@ -677,12 +691,7 @@ impl Joined {
     }
 
     async fn copy(&self, piece: &Piece, part: &mut [u8]) -> Result<(), VolumeError> {
-        let bytes = self.wait().await?;
-        let from = index(u64::from(piece.skip) * PAGE_BYTES);
-        let to = from + index(piece.run.bytes());
-        let found = bytes.get(from..to);
-        part.copy_from_slice(found.ok_or_else(|| short_frame(&piece.frame))?);
-        Ok(())
+        piece.copy(&self.wait().await?, part)
     }
 
     /// Waits until a reader reaches the end of the frame.
@@ -691,6 +700,22 @@ impl Joined {
             self.changed.notified().await;
         }
     }
+}
+
+async fn read_inline<W: World>(
+    volume: &Volume<W>,
+    pieces: &[Piece],
+    whole: PageRange,
+    out: &mut [u8],
+) -> Result<(), VolumeError> {
+    let frames = futures_util::future::try_join_all(
+        pieces.iter().map(|it| Box::pin(volume.fetch(&it.frame))),
+    )
+    .await?;
+    for (piece, frame) in pieces.iter().zip(frames) {
+        piece.copy(&frame, &mut out[place(whole, piece.run)])?;
+    }
+    Ok(())
 }
 
 /// The successfully fetched frames, as fill cache entries.

@@ -63,6 +63,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
         let mut devices = self.devices(vm, generation, hardware).await?;
         devices.slots = slots;
+        let pci = self
+            .pci
+            .reserve(&vm.guest.settings.devices)
+            .await
+            .map_err(StepError::Lacks)?;
+        devices.pci.clone_from(&pci.addresses);
         self.add_ceph_volumes(vm, &mut devices).await?;
         self.still_ours()?;
         self.hypervisor
@@ -179,6 +185,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         devices.vmm = vm.guest.settings.vmm();
         devices.runner.clone_from(&vm.guest.settings.runner);
         devices.has_balloon = vm.guest.settings.shares.is_empty()
+            && vm.guest.settings.devices.is_empty()
             && self.cluster.known().look(|state| state.schema >= 11);
         for share in &vm.guest.settings.shares {
             let path = PathBuf::from(&share.source);

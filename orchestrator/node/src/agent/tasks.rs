@@ -60,7 +60,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     unclean.contains(&request.vm) && request.queued_at.elapsed() < CLEANUP_WAIT_MAX;
                 // A backup may hold the VM's lock, for which its recovery and its start would wait.
                 let must_wait = (work.tasks >= TASKS_MAX || is_unclean)
-                    && !matches!(request.task, Task::SnapshotForBackup { .. });
+                    && !matches!(request.task, Task::SnapshotDisks { .. });
                 if must_wait || !is_due(&request.vm) || work.busy.contains(&request.vm) {
                     inbox.queue.push_back(request);
                 } else if !request.reply.is_closed() {
@@ -134,10 +134,15 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 self.unless_needed(&vm, self.take_snapshot(recorder, &vm, &name, with_memory))
                     .await
             }
-            Task::SnapshotForBackup { name, disks } => {
+            Task::SnapshotDisks { name, disks } => {
                 let vm = vm?;
-                let taken = self.unless_needed(&vm, self.snapshot_for_backup(&vm, &disks, &name));
+                let taken = self.unless_needed(&vm, self.snapshot_disks(&vm, &disks, &name));
                 return taken.await.map(|()| Outcome::default());
+            }
+            Task::ForkDisk(fork) => {
+                let vm = vm?;
+                let forked = self.unless_needed(&vm, self.fork_disk(&vm, &fork));
+                return forked.await.map(|()| Outcome::default());
             }
             Task::DeleteCheckpoint { name } => {
                 let vm = vm?;

@@ -1,5 +1,6 @@
 //! The driver that runs instances as microVMs, from snapshots in GlideFS.
 
+mod boot;
 mod build;
 mod environment;
 mod mode;
@@ -28,6 +29,7 @@ use orchestrator_runtime::tasks::Task;
 
 pub use build::{Built, Recipe};
 use orchestrator_vmm::clones::{Cloner, MicroVm};
+use orchestrator_vmm::vfio::PciDevices;
 
 /// The files of a snapshot. Each has a volume.
 const PARTS: [&str; 3] = ["disk", "memory", "state"];
@@ -44,16 +46,25 @@ pub struct MicroVms {
     snapshots: snapshots::Snapshots,
     builds: Semaphore,
     overlay: (NodeId, Overlay),
+    pci: PciDevices,
 }
 
+/// A microVM whose agent has responded.
 #[derive(Debug)]
-struct Clone {
+struct Started {
     vm: MicroVm,
-    snapshot: Arc<snapshots::Snapshot>,
     link: Link,
     _connection: Task,
     _membership: Connectivity,
-    needs_init: bool,
+    /// Starts the runtime, if the guest has none yet.
+    init: Option<Request>,
+}
+
+#[derive(Debug)]
+struct MicroVmInstance {
+    guest: Started,
+    snapshot: Arc<snapshots::Snapshot>,
+    is_clone: bool,
     hostname: String,
     timeout_s: u32,
     is_paused: bool,
@@ -67,6 +78,7 @@ impl MicroVms {
         cloner: Cloner,
         disks: GlideFs,
         overlay: (NodeId, Overlay),
+        pci: PciDevices,
         directory: &Path,
         cache_mb: u64,
     ) -> io::Result<Self> {
@@ -76,6 +88,7 @@ impl MicroVms {
             disks,
             builds: Semaphore::new(BUILDS_MAX),
             overlay,
+            pci,
         })
     }
 
@@ -90,6 +103,35 @@ impl MicroVms {
             Some(network) => Ok((policy, Some(overlay.join(*me, network, user).await?))),
             None => Ok((policy, None)),
         }
+    }
+
+    async fn restore(
+        &self,
+        version: &Version,
+        snapshot: &snapshots::Snapshot,
+        network: &egress::Instance,
+        setup: &Setup,
+    ) -> io::Result<Started> {
+        let restored = self.cloner.restore(
+            &version.platform,
+            snapshot.directory.path(),
+            size(version),
+            |user| self.join(network, user),
+        );
+        let (vm, port, membership) = timeout(START_WAIT_MAX, restored).await??;
+        let (link, connection) = connect(port, START_WAIT_MAX).await?;
+        // The guest's own configuration already specifies the runtime's process.
+        let init = setup.needs_init.then(|| Request::StartFunction {
+            process: Process::default(),
+            is_nix: false,
+        });
+        Ok(Started {
+            vm,
+            link,
+            _connection: connection,
+            _membership: membership,
+            init,
+        })
     }
 
     /// Never returns.
@@ -121,25 +163,16 @@ impl Driver for MicroVms {
                 .network
                 .as_ref()
                 .ok_or_else(|| io::Error::other("the function was deleted"))?;
-            let (vm, port, membership) = timeout(
-                START_WAIT_MAX,
-                self.cloner.restore(
-                    &version.platform,
-                    snapshot.directory.path(),
-                    size(version),
-                    |user| self.join(network, user),
-                ),
-            )
-            .await??;
-            let (link, connection) = connect(port, START_WAIT_MAX).await?;
+            let devices = self.pci.select(&setup.devices);
+            let guest = match devices.is_empty() {
+                true => self.restore(version, &snapshot, network, &setup).await?,
+                false => Box::pin(self.boot(version, &snapshot, &devices, network)).await?,
+            };
             let hostname = format!("instance-{:016x}", u64::from_le_bytes(random()));
-            Ok(Box::new(Clone {
-                vm,
+            Ok(Box::new(MicroVmInstance {
+                guest,
                 snapshot,
-                link,
-                _connection: connection,
-                _membership: membership,
-                needs_init: setup.needs_init,
+                is_clone: devices.is_empty(),
                 hostname,
                 timeout_s: version.timeout_s,
                 is_paused: false,
@@ -148,18 +181,13 @@ impl Driver for MicroVms {
     }
 }
 
-impl Instance for Clone {
+impl Instance for MicroVmInstance {
     fn initialize<'a>(&'a mut self, output: &'a mut Output) -> BoxFuture<'a, Result<(), Fault>> {
         Box::pin(async move {
-            if !self.needs_init {
+            let Some(request) = self.guest.init.take() else {
                 return Ok(());
-            }
-            // The guest's own configuration already specifies the runtime's process.
-            let request = Request::StartFunction {
-                process: Process::default(),
-                is_nix: false,
             };
-            let session = self.link.open_unconfirmed(request).await;
+            let session = self.guest.link.open_unconfirmed(request).await;
             collect(
                 session.map_err(|error| Fault::NotStarted(error.to_string()))?,
                 output,
@@ -175,8 +203,8 @@ impl Instance for Clone {
     ) -> BoxFuture<'a, Result<(), Fault>> {
         Box::pin(async move {
             if std::mem::take(&mut self.is_paused) {
-                self.vm.set_running(true);
-                self.link.refresh();
+                self.guest.vm.set_running(true);
+                self.guest.link.refresh();
             }
             let mut arn = format!("{}{}", blixard_api::lambda::ARN_PREFIX, event.function);
             if let Origin::Client(context) = &event.origin {
@@ -190,6 +218,7 @@ impl Instance for Clone {
             };
             let not_started = |error: io::Error| Fault::NotStarted(error.to_string());
             let session = self
+                .guest
                 .link
                 .open_unconfirmed(Request::Invoke(invocation))
                 .await
@@ -200,14 +229,16 @@ impl Instance for Clone {
                 .await
                 .map_err(not_started)?;
             collect(session, output).await?;
-            self.snapshot.was_invoked.store(true, Ordering::Relaxed);
+            self.snapshot
+                .was_invoked
+                .fetch_or(self.is_clone, Ordering::Relaxed);
             Ok(())
         })
     }
 
     fn pause(&mut self) {
         self.is_paused = true;
-        self.vm.set_running(false);
+        self.guest.vm.set_running(false);
     }
 }
 

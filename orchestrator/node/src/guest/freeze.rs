@@ -16,7 +16,7 @@ const THAW_WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl Guests {
     /// Returns `None` unless the VM runs on this node and has an agent.
-    pub async fn freeze(
+    pub(crate) async fn freeze(
         &self,
         cluster: &Cluster,
         disks: &impl Storage,
@@ -45,7 +45,7 @@ impl Guests {
         }
     }
 
-    pub async fn thaw(&self, cluster: &Cluster, vm: &Vm, frozen: Option<Session>) {
+    pub(crate) async fn thaw(&self, cluster: &Cluster, vm: &Vm, frozen: Option<Session>) {
         if let Some(mut session) = frozen
             && let Ok(Err(error)) = tokio::time::timeout(THAW_WAIT_MAX, session.exit_code()).await
         {

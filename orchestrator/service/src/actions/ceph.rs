@@ -11,9 +11,7 @@ use blixard_api::storage::{
 use crate::{ApiError, Node, Result};
 use orchestrator_node::ceph::{Ceph, DEFAULT_POOL, Image, JOURNAL_POOL};
 use orchestrator_node::storage::Storage as _;
-use orchestrator_state::{
-    Access, CephAccess, CephChange, Change, Done, ResourceError, State, VolumeOutcome,
-};
+use orchestrator_state::{Access, CephAccess, CephChange, Change, Done, State, VolumeOutcome};
 
 impl Node {
     /// Also creates the journal pool and the default RBD pool. Connecting again updates the monitors and the key.
@@ -35,7 +33,8 @@ impl Node {
                     .values()
                     .filter(|it| it.placement.is_some())
                     .flat_map(|it| &it.spec.disks)
-                    .any(|it| state.backing(&it.name).class == Class::Replicated)
+                    .map(|it| state.backing(&it.name))
+                    .any(|it| it.class == Class::Replicated && it.needs_ceph())
             })
             .await?;
         if !is_same && is_journaling {
@@ -155,7 +154,10 @@ impl Node {
     }
 
     pub async fn mirror_volume(&self, name: &Name, action: MirrorAction) -> Result<MirrorStatus> {
-        let pool = self.read(|state| state.volume(name)).await??.pool;
+        let pool = self
+            .read(|state| state.volume(name).map(|_| state.backing(name)))
+            .await??
+            .rbd_pool();
         let pool = pool.ok_or_else(|| {
             ApiError::conflict(format!(
                 "only rbd volumes can be mirrored; run `blixard volume move {name} --class rbd`"
@@ -328,7 +330,8 @@ pub(crate) fn choose_backing(state: &State, spec: &VolumeSpec) -> Result<Option<
     let (name, parent) = (&spec.disk.name, spec.disk.parent());
     if let Ok(volume) = state.volume(name) {
         return match spec.class.is_none_or(|it| it == volume.class)
-            && (spec.pool.is_none() || spec.pool == volume.pool)
+            && (spec.pool == volume.pool
+                || spec.pool.is_none() && spec.class != Some(Class::Replicated))
         {
             true => Ok(None),
             false => Err(ApiError::conflict(format!(
@@ -357,14 +360,16 @@ pub(crate) fn choose_backing(state: &State, spec: &VolumeSpec) -> Result<Option<
             "a copy to rbd needs an image or VOLUME@SNAPSHOT as its source"
         }
         _ if spec.disk.limits.is_some() && !class.is_glidefs() => {
-            "only glidefs and replicated volumes have `limits`"
+            "rbd and cephfs volumes have no `limits`"
         }
         _ => {
             return Ok(Some(check_backing(
                 state,
                 Backing {
                     class,
-                    pool: spec.pool.clone().or(source.pool.clone()),
+                    pool: spec.pool.clone().or(source.pool.clone().filter(|_| {
+                        class == source.class && spec.class != Some(Class::Replicated)
+                    })),
                 },
             )?)
             .filter(|it| *it != Backing::default() || source != Backing::default()));
@@ -374,10 +379,12 @@ pub(crate) fn choose_backing(state: &State, spec: &VolumeSpec) -> Result<Option<
 }
 
 /// Also fills in the default pool.
-fn check_backing(state: &State, Backing { class, pool }: Backing) -> Result<Backing> {
-    if class != Class::Glidefs && state.ceph.access.is_none() {
-        return Err(ResourceError::NoCeph.into());
+fn check_backing(state: &State, backing: Backing) -> Result<Backing> {
+    state.check_backing(&backing)?;
+    if backing.is_durable() {
+        return Ok(backing);
     }
+    let Backing { class, pool } = backing;
     match pool.or_else(|| DEFAULT_POOL.parse().ok().filter(|_| class == Class::Rbd)) {
         Some(_) if class != Class::Rbd => Err(ApiError::invalid("only rbd volumes have a pool")),
         Some(pool) if pool.as_str() == JOURNAL_POOL || !state.ceph.pools.contains_key(&pool) => {

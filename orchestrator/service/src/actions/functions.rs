@@ -210,6 +210,7 @@ impl Node {
             )?
             .clone();
         Ok(Recipe {
+            needs_devices: state.passes_through(&spec.devices),
             resolver: spec
                 .network
                 .as_ref()

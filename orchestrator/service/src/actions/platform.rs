@@ -22,15 +22,43 @@ impl Node {
                 .await
                 .ok();
         }
-        let abilities = self.hypervisor.abilities.clone().filter(|it| {
+        let mut abilities = self.hypervisor.abilities.as_deref().cloned().map(Box::new);
+        if let Some(abilities) = abilities
+            .as_mut()
+            .filter(|_| self.cluster.known().look(|state| state.schema >= 12))
+        {
+            abilities.devices = self.pci.counts();
+        }
+        let abilities = abilities.filter(|it| {
             self.cluster
                 .known()
                 .look(|state| state.schema >= 10 && state.health.abilities.get(&node) != Some(it))
         });
         if let Some(abilities) = abilities {
-            let abilities = Box::new((*abilities).clone());
             self.cluster
                 .submit(None, HealthChange::Describe { node, abilities })
+                .await
+                .ok();
+        }
+    }
+
+    /// Tells GlideFS which root format every node reads, and the cluster which one this GlideFS reads. GlideFS forgets the
+    /// former when it restarts.
+    async fn agree_on_root_format(&self) {
+        let node = self.cluster.me;
+        let (schema, common, recorded) = self.cluster.known().look(|state| {
+            (
+                state.schema,
+                state.common_root_format(),
+                state.health.root_formats.get(&node).copied(),
+            )
+        });
+        if let Ok(format) = self.disks.allow_root_format(common).await
+            && schema >= 12
+            && recorded != Some(format)
+        {
+            self.cluster
+                .submit(None, HealthChange::RootFormat { node, format })
                 .await
                 .ok();
         }
@@ -41,6 +69,9 @@ impl Node {
         loop {
             tokio::time::sleep(ADVERTISE_INTERVAL).await;
             self.advertise().await;
+            tokio::time::timeout(ADVERTISE_INTERVAL, self.agree_on_root_format())
+                .await
+                .ok();
         }
     }
 

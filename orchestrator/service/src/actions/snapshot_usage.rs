@@ -80,11 +80,7 @@ impl Node {
         let outcome = self.run_task(&vm.spec.name, task, options).await?;
         let mut done = VmRestored::default();
         (done.revision, done.notes) = (outcome.revision, outcome.notes);
-        for copy in outcome.replaced_volumes {
-            if let Err(error) = self.delete_volume(copy, false, &Options::default()).await {
-                done.notes.push(error.message);
-            }
-        }
+
         for disk in &vm.spec.disks {
             if self
                 .read(|state| state.exists(Kind::Volume, &disk.name))

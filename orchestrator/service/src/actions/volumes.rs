@@ -9,7 +9,7 @@ use blixard_api::requests::{Options, Restart};
 use blixard_api::resources::Snapshot;
 use blixard_api::storage::{Backing, VolumeSpec};
 use blixard_api::volume::{SnapshotAction, VolumePatch, VolumeStatus};
-use futures_util::future::OptionFuture;
+
 use serde_json::json;
 
 use crate::peer::Peer;
@@ -114,20 +114,14 @@ impl Node {
                     size_gb: found.size_gb.max(spec.size_gb),
                 }),
                 (None, _) => {
-                    let frozen = OptionFuture::from(
-                        source
-                            .as_ref()
-                            .map(|vm| self.guests.freeze(&self.cluster, &self.disks, vm)),
-                    )
-                    .await
-                    .flatten();
-                    self.disks.make(spec).await?;
-                    OptionFuture::from(
-                        source
-                            .as_ref()
-                            .map(|vm| self.guests.thaw(&self.cluster, vm, frozen)),
-                    )
-                    .await;
+                    match source.as_ref().filter(|it| it.placement.is_some()) {
+                        Some(vm) => {
+                            let task = Task::ForkDisk(Box::new(spec.clone()));
+                            self.run_task(&vm.spec.name, task, &Options::default())
+                                .await?;
+                        }
+                        None => self.disks.make(spec).await?,
+                    }
                     self.resize(spec, generation).await
                 }
             }
@@ -287,19 +281,16 @@ impl Node {
         {
             self.reclaim_idle_disks(&vm.spec.name).await?;
         }
+        let running = vm
+            .as_ref()
+            .filter(|it| it.placement.is_some())
+            .map(|it| it.spec.name.clone());
+        let running = running.as_ref();
         let act = || async move {
             match action {
                 SnapshotAction::List => Ok(()),
                 SnapshotAction::Create(snapshot) => {
-                    self.cluster
-                        .known()
-                        .look(|state| state.check_snapshot_unreserved(name, snapshot))?;
-                    self.make_room_for_backup(name, snapshot).await?;
-                    self.disks.take_snapshot(name, snapshot).await?;
-                    // A VM snapshot with this name may have begun meanwhile, and its cleanup would delete this one.
-                    Ok(self
-                        .read(|state| state.check_snapshot_unreserved(name, snapshot))
-                        .await??)
+                    self.create_volume_snapshot(name, snapshot, running).await
                 }
                 SnapshotAction::Delete(snapshot) => {
                     Ok(self.snapshots().remove(name, snapshot).await?)
@@ -316,13 +307,8 @@ impl Node {
             action,
             vm.filter(|it| it.placement.is_some() || it.memory.is_some()),
         ) {
-            (SnapshotAction::List, _) | (SnapshotAction::Delete(_), Some(_)) => act().await?,
-            (SnapshotAction::Create(_), Some(vm)) => {
-                let frozen = self.guests.freeze(&self.cluster, &self.disks, &vm).await;
-                let taken = act().await;
-                self.guests.thaw(&self.cluster, &vm, frozen).await;
-                taken?;
-            }
+            (SnapshotAction::List, _)
+            | (SnapshotAction::Create(_) | SnapshotAction::Delete(_), Some(_)) => act().await?,
             _ => {
                 let offline = |generation| async move {
                     self.disks.open(name, generation).await?;
@@ -335,6 +321,33 @@ impl Node {
             }
         }
         Ok(self.disks.list_snapshots(name).await?)
+    }
+
+    /// `running` is the VM that has the volume open.
+    async fn create_volume_snapshot(
+        &self,
+        name: &Name,
+        snapshot: &str,
+        running: Option<&Name>,
+    ) -> Result<()> {
+        self.cluster
+            .known()
+            .look(|state| state.check_snapshot_unreserved(name, snapshot))?;
+        self.make_room_for_backup(name, snapshot).await?;
+        match running {
+            Some(vm) => {
+                let task = Task::SnapshotDisks {
+                    name: snapshot.to_owned(),
+                    disks: vec![name.clone()],
+                };
+                self.run_task(vm, task, &Options::default()).await?;
+            }
+            None => self.disks.take_snapshot(name, snapshot).await?,
+        }
+        // A VM snapshot with this name may have begun meanwhile, and its cleanup would delete this one.
+        Ok(self
+            .read(|state| state.check_snapshot_unreserved(name, snapshot))
+            .await??)
     }
 
     /// Takes the disks of a VM that last ran here from their owner, which may be a cache that no longer exists.

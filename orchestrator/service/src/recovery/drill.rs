@@ -28,11 +28,8 @@ impl Node {
             u64::from_str_radix(&token[..12], 16).map_err(crate::ApiError::internal)?,
         );
         let forks = sources.into_iter().map(|(source, disk)| {
-            let (glidefs, token, class): (GlideFs, _, _) = (
-                (*self.disks).clone(),
-                token.clone(),
-                state.backing(&disk).class,
-            );
+            let (glidefs, token, backing): (GlideFs, _, _) =
+                ((*self.disks).clone(), token.clone(), state.backing(&disk));
             let fork = DiskSpec {
                 name: state.export(&disk),
                 size_gb: 0.0,
@@ -40,11 +37,11 @@ impl Node {
                 limits: None,
             };
             async move {
-                let why = match class {
-                    Class::Replicated if !has_ceph => {
+                let why = match backing.class {
+                    Class::Replicated if backing.needs_ceph() && !has_ceph => {
                         "the Ceph keys are not in the store".to_owned()
                     }
-                    _ if !class.is_glidefs() => format!("it has the class {class}"),
+                    class if !class.is_glidefs() => format!("it has the class {class}"),
                     _ => glidefs.fork(&fork, &token).await.err()?.to_string(),
                 };
                 Some((disk, why))

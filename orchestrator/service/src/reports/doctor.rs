@@ -284,6 +284,14 @@ fn features_in_use(state: &State) -> Vec<&'static str> {
         ("vms", true),
         ("networks", !state.networks.is_empty()),
         ("shares", settings().any(|it| !it.shares.is_empty())),
+        (
+            "devices",
+            state
+                .health
+                .abilities
+                .values()
+                .any(|it| !it.devices.is_empty()),
+        ),
         ("runners", settings().any(|it| it.runner.is_some())),
         ("gitops", !state.automation.git.is_empty()),
         ("ceph", state.ceph.access.is_some()),

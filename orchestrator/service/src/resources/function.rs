@@ -122,7 +122,10 @@ impl Rules for kinds::Function {
                     .any(|it| it.number == *number && it.digest == *digest)
             })
         });
-        match is_deployed && function.spec.version_settings() == spec.version_settings() {
+        match is_deployed
+            && function.spec.version_settings() == spec.version_settings()
+            && !gains_pci_devices(state, spec)
+        {
             true => diff,
             false => diff.with(Action::Upload, "new version"),
         }
@@ -181,6 +184,11 @@ impl Rules for kinds::Function {
                 "the runtime, resources, timeout and environment belong to a version; change them with `blixard fn deploy`",
             ));
         }
+        if node.read(|state| gains_pci_devices(state, &spec)).await? {
+            return Err(ApiError::conflict(
+                "an instance with PCI devices needs a version that can boot; add them with `blixard fn deploy`",
+            ));
+        }
         node.change_function(FunctionChange::Configure(spec), options)
             .await
     }
@@ -189,4 +197,11 @@ impl Rules for kinds::Function {
         node.change_function(FunctionChange::Delete { name: key }, options)
             .await
     }
+}
+
+fn gains_pci_devices(state: &State, spec: &blixard_api::function::FunctionSpec) -> bool {
+    state.passes_through(&spec.devices)
+        && state
+            .function(&spec.name)
+            .is_ok_and(|it| !state.passes_through(&it.spec.devices))
 }

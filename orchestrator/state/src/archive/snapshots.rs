@@ -494,6 +494,9 @@ fn definition(
     vm.spec.on_partition = spec.on_partition;
     vm.settings.failover = now.guest.settings.failover;
     vm.settings.storage_class = now.guest.settings.storage_class;
+    vm.settings
+        .storage_pool
+        .clone_from(&now.guest.settings.storage_pool);
     vm.settings.bandwidth_mbit = now
         .guest
         .settings

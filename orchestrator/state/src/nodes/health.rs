@@ -17,6 +17,11 @@ pub enum HealthChange {
         node: NodeId,
         abilities: Box<Abilities>,
     },
+    /// The newest root format that the node's GlideFS reads.
+    RootFormat {
+        node: NodeId,
+        format: u16,
+    },
     /// Replaces a node's conditions.
     Report {
         node: NodeId,
@@ -39,6 +44,9 @@ pub struct Health {
     pub abilities: BTreeMap<NodeId, Abilities>,
     /// Every kind of CPU that a node has had. VMs refer to them by index.
     pub cpus: Vec<Cpu>,
+    /// The newest root format that each node's GlideFS reads.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub root_formats: BTreeMap<NodeId, u16>,
 }
 
 impl State {
@@ -76,6 +84,12 @@ impl State {
             .find(|it| it.is_of_data_disk() || self.uses_glidefs(vm))
     }
 
+    /// The newest root format that every node reads, or 0 while a node has not said.
+    pub fn common_root_format(&self) -> u16 {
+        let of_node = |node| self.health.root_formats.get(node).copied().unwrap_or(0);
+        self.nodes.keys().map(of_node).min().unwrap_or(0)
+    }
+
     pub fn uses_glidefs(&self, vm: &Vm) -> bool {
         let mut disks = vm.spec.disks.iter();
         disks.any(|it| self.backing_in(vm, &it.name).class.is_glidefs())
@@ -91,6 +105,10 @@ impl State {
             HealthChange::Describe { node, abilities } => {
                 self.nodes.get(node).ok_or(Refused::NoNode(*node))?;
                 self.describe_node(*node, abilities);
+            }
+            HealthChange::RootFormat { node, format } => {
+                self.nodes.get(node).ok_or(Refused::NoNode(*node))?;
+                self.health.root_formats.insert(*node, *format);
             }
             HealthChange::Report { node, conditions } => {
                 self.report_conditions(*node, conditions, at_ms)?;

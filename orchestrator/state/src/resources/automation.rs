@@ -185,6 +185,7 @@ impl State {
         self.generation = Generation((self.generation.0 + GENERATION_LEAD).max(now_ms));
         (self.health.conditions, self.health.awaited) =
             (ours.health.conditions, ours.health.awaited);
+        self.health.root_formats = ours.health.root_formats;
         self.health.abilities.clear();
         for (node, abilities) in &ours.health.abilities {
             self.describe_node(*node, abilities);

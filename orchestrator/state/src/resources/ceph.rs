@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Kind, Refused, ResourceError, State};
 
+/// The root format of a GlideFS volume with `store` durability.
+const DURABLE_ROOT_FORMAT: u16 = 4;
+
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CephChange {
@@ -81,10 +84,7 @@ impl State {
     pub fn chosen_backing(&self, name: &Name) -> Option<Backing> {
         match self.assignment(name) {
             Some(assignment) => Some(assignment.backing.clone()),
-            None => Some(Backing {
-                class: self.owner(name)?.guest.settings.storage_class?,
-                pool: None,
-            }),
+            None => self.owner(name)?.guest.settings.backing(),
         }
     }
 
@@ -95,10 +95,7 @@ impl State {
 
     /// Like [`Self::backing`], but also right while the VM is out of the index.
     pub(crate) fn backing_in(&self, vm: &crate::Vm, disk: &Name) -> Backing {
-        let of_vm = || Backing {
-            class: vm.guest.settings.storage_class.unwrap_or_default(),
-            pool: None,
-        };
+        let of_vm = || vm.guest.settings.backing().unwrap_or_default();
         self.assignment(disk)
             .map_or_else(of_vm, |it| it.backing.clone())
     }
@@ -251,6 +248,22 @@ impl State {
         }
     }
 
+    /// Whether the cluster has what the class needs.
+    pub fn check_backing(&self, backing: &Backing) -> Result<(), ResourceError> {
+        if backing.needs_ceph() && self.ceph.access.is_none() {
+            return Err(ResourceError::NoCeph);
+        }
+        let mut outdated = self
+            .health
+            .root_formats
+            .iter()
+            .filter(|it| backing.is_durable() && *it.1 < DURABLE_ROOT_FORMAT);
+        match outdated.find_map(|it| self.nodes.get(it.0)) {
+            Some(node) => Err(ResourceError::OldGlideFs(node.name.clone())),
+            None => Ok(()),
+        }
+    }
+
     /// Checks the secrets, shares and storage classes that a VM refers to.
     pub(crate) fn check_storage(
         &self,
@@ -263,9 +276,7 @@ impl State {
         {
             return Err(ResourceError::NotFound(Kind::Secret, secret.clone()));
         }
-        if settings.storage_class == Some(Class::Replicated) && self.ceph.access.is_none() {
-            return Err(ResourceError::NoCeph);
-        }
+        self.check_backing(&settings.backing().unwrap_or_default())?;
         if let Some(disk) = spec
             .disks
             .iter()

@@ -8,6 +8,7 @@ use blixard_api::function::Version;
 use blixard_api::model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
+use crate::nodes::devices::count;
 use crate::{Function, Refused, State, includes};
 
 /// An instance reserves this fraction of its memory, because it shares most pages with its snapshot.
@@ -46,7 +47,7 @@ pub struct Host {
     pub offer: FunctionHost,
     pub cpus: u32,
     memory_mb: u64,
-    devices: BTreeMap<Name, u32>,
+    pub(crate) devices: BTreeMap<Name, u32>,
 }
 
 impl Function {
@@ -58,14 +59,15 @@ impl Function {
         self.grants.values().sum()
     }
 
-    /// A grant covers an instance of any version.
-    fn reserved_mb(&self) -> u64 {
+    /// A grant covers an instance of any version. One with a device may boot, and then shares no memory.
+    fn reserved_mb(&self, schema: u32) -> u64 {
+        let is_cloned = schema < 12 || self.spec.devices.is_empty();
         self.versions
             .iter()
             .map(|it| it.memory_mb)
             .max()
             .unwrap_or(0)
-            / MEMORY_OVERCOMMIT
+            / if is_cloned { MEMORY_OVERCOMMIT } else { 1 }
     }
 }
 
@@ -115,13 +117,14 @@ impl State {
     ) -> Result<(), &'static str> {
         self.may_host(function, version, id)?;
         let host = &self.functions.hosts[&id];
-        let count = |devices: &BTreeMap<Name, u32>, name| devices.get(name).copied().unwrap_or(0);
-        if self.taken(id).memory_mb + host.memory_mb + function.reserved_mb()
+
+        if self.taken(id).memory_mb + host.memory_mb + function.reserved_mb(self.schema)
             > self.nodes[&id].resources.memory_mb
         {
             Err("its memory is reserved")
         } else if function.spec.devices.iter().any(|(name, needed)| {
-            count(&host.devices, name) + needed > count(&host.offer.devices, name)
+            self.reserved_devices(id, name) + needed
+                > count(&host.offer.devices, name) + self.pci_devices(id, name)
         }) {
             Err("it has too few free devices")
         } else {
@@ -188,7 +191,7 @@ impl State {
             for (node, count) in &function.grants {
                 let host = self.functions.hosts.entry(*node).or_default();
                 host.cpus += count * function.spec.cpus;
-                host.memory_mb += u64::from(*count) * function.reserved_mb();
+                host.memory_mb += u64::from(*count) * function.reserved_mb(self.schema);
                 for (name, each) in &function.spec.devices {
                     *host.devices.entry(name.clone()).or_default() += count * each;
                 }

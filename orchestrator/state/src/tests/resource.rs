@@ -172,3 +172,68 @@ fn a_vm_of_schema_8_goes_only_to_a_node_with_its_platform() {
     );
     apply(&mut state, json!({"place": {"vm": "web", "node": 1}})).unwrap_err();
 }
+
+fn newest_cluster() -> State {
+    let mut state = State::default();
+    for node in [1, 2] {
+        let resources = json!({"cpus": 64, "memory_mb": 65536});
+        apply(&mut state, json!({"join": {"node": node, "name": format!("n{node}"), "resources": resources, "schema": 12}})).unwrap();
+    }
+    state
+}
+
+fn define(state: &mut State, name: &str, key: &str, value: &Value) -> Result<(), String> {
+    apply(
+        state,
+        json!({"define": {"vm": {"name": name, "disks": [{"name": name}], key: value}, "how": "create"}}),
+    )
+}
+
+#[test]
+fn a_vm_waits_until_a_node_has_its_devices_free() {
+    let mut state = newest_cluster();
+    apply(
+        &mut state,
+        json!({"health": {"describe": {"node": 2, "abilities": {"devices": {"gpu": 2}}}}}),
+    )
+    .unwrap();
+    define(&mut state, "large", "devices", &json!({"gpu": 2})).unwrap();
+    assert_eq!(
+        json!(missing(&state)),
+        json!([{"place": {"vm": "large", "node": 2}}])
+    );
+    apply(&mut state, json!({"place": {"vm": "large", "node": 2}})).unwrap();
+    define(&mut state, "small", "devices", &json!({"gpu": 1})).unwrap();
+    assert_eq!(json!(missing(&state)), json!([]));
+    drive(&mut state, "large", "deleted", "gone");
+    assert_eq!(
+        json!(missing(&state)),
+        json!([{"place": {"vm": "small", "node": 2}}])
+    );
+}
+
+#[test]
+fn the_new_root_format_is_used_only_when_every_node_reads_it() {
+    let mut state = newest_cluster();
+    let report = |state: &mut State, node: u64, format: u16| {
+        apply(
+            state,
+            json!({"health": {"root_format": {"node": node, "format": format}}}),
+        )
+        .unwrap();
+    };
+    report(&mut state, 1, 4);
+    assert_eq!(state.common_root_format(), 0);
+    report(&mut state, 2, 3);
+    assert_eq!(state.common_root_format(), 3);
+    let error = define(&mut state, "db", "storage_class", &json!("durable")).unwrap_err();
+    assert!(error.contains("newer GlideFS on node `n2`"), "{error}");
+    report(&mut state, 2, 4);
+    assert_eq!(state.common_root_format(), 4);
+    define(&mut state, "db", "storage_class", &json!("durable")).unwrap();
+    assert!(state.backing(&"db".parse().unwrap()).is_durable());
+    assert_eq!(
+        serde_json::from_slice::<State>(&serde_json::to_vec(&state).unwrap()).unwrap(),
+        state
+    );
+}

@@ -66,11 +66,11 @@ impl State {
             vm.spec
                 .disks
                 .iter()
-                .map(|it| (it.name.local(), self.backing_in(vm, &it.name).class))
+                .map(|it| (it.name.local(), self.backing_in(vm, &it.name)))
         };
         let ((lagging, _), (current, class)) = (
-            classes().find(|it| it.1 == Class::Glidefs)?,
-            classes().find(|it| it.1 != Class::Glidefs)?,
+            classes().find(|it| it.1.class == Class::Glidefs)?,
+            classes().find(|it| it.1.class != Class::Glidefs)?,
         );
         Some(format!(
             "after a node loss, disk `{lagging}` (class glidefs) can be older than disk `{current}` (class {class}); if their data must match, give both the same class"

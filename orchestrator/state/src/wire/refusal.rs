@@ -100,6 +100,8 @@ pub enum ResourceError {
     Outdated,
     #[error("no Ceph cluster is connected; run `blixard storage connect`")]
     NoCeph,
+    #[error("the class durable needs a newer GlideFS on node `{0}`; upgrade it first")]
+    OldGlideFs(Name),
     #[error(
         "volume `{0}` has the class cephfs and is not a disk; mount it with --share volume:{0}:/PATH"
     )]

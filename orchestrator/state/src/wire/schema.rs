@@ -54,8 +54,14 @@ impl Change {
                 | OperationChange::Abort { .. }
                 | OperationChange::Forget { .. },
             ) => 12,
+            Self::Health(HealthChange::RootFormat { .. }) => 12,
             Self::Rewind | Self::Rebuilt(_) | Self::NixPublished(_) => 10,
             Self::Health(HealthChange::Configure(it)) if it.vcpus_per_cpu > Some(100) => 12,
+            Self::Health(HealthChange::Describe { abilities, .. })
+                if !abilities.devices.is_empty() =>
+            {
+                12
+            }
             Self::Health(HealthChange::Configure(it))
                 if !it.team_subnets.is_empty()
                     || it.memory_overcommit_percent > 0
@@ -209,6 +215,7 @@ fn of_settings(settings: &VmSettings) -> u32 {
         "storage_class" | "secrets" => 9,
         "failover" => 10,
         "args" | "user" | "restart" | "mounts" | "udp_ports" | "egress" => 11,
+        "devices" | "storage_pool" => 12,
         _ => UNSUPPORTED,
     })
     .fold(7, u32::max)
@@ -263,6 +270,7 @@ fn of_function(change: &FunctionChange) -> u32 {
 
 fn of_ceph(change: &CephChange) -> u32 {
     match change {
+        CephChange::Assign { backing, .. } if backing.is_durable() => 12,
         CephChange::Connect(_)
         | CephChange::PutPool(_)
         | CephChange::PutBucket { .. }
@@ -382,6 +390,8 @@ mod tests {
             ("restart", json!("never"), 11),
             ("mounts", json!({"/a": "a"}), 11),
             ("egress", json!({"deny": ["all"]}), 11),
+            ("devices", json!({"gpu": 1}), 12),
+            ("storage_pool", json!("store"), 12),
             ("udp_ports", json!([{"listen": 1, "to": 1}]), 11),
         ];
         for (key, value, schema) in &settings {

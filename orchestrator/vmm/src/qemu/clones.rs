@@ -10,6 +10,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use blixard_api::hardware::PciAddress;
 use blixard_api::model::{Generation, Name, Resources};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -44,6 +45,18 @@ pub struct MicroVm {
     monitor: BufReader<UnixStream>,
     directory: tempfile::TempDir,
     pub user: Option<u32>,
+}
+
+#[derive(Clone, Copy)]
+enum Ram<'a> {
+    /// The file `memory` in this directory, which a template writes.
+    Shared(&'a Path),
+    /// The same file, copied on write.
+    Private(&'a Path),
+    /// For a guest with PCI devices.
+    Pinned,
+    /// A spare gets its memory later.
+    Deferred,
 }
 
 impl Cloner {
@@ -83,20 +96,31 @@ impl Cloner {
         command_line: &str,
     ) -> io::Result<(MicroVm, UnixStream)> {
         let disk = json!({"driver": "nbd", "node-name": "disk", "export": disk, "server": {"type": "unix", "path": self.qemu.disks}});
-        let file = |name| snapshot.join(name).display().to_string();
-        let arguments = [
-            "-blockdev",
-            &disk.to_string(),
-            "-kernel",
-            &file("kernel"),
-            "-initrd",
-            &file("initrd"),
-            "-append",
-            command_line,
-            "-chardev",
-            "ringbuf,id=console,size=1024",
-        ];
-        self.launch(Some((snapshot, "on")), size, &arguments).await
+        let mut arguments = boot_arguments(snapshot, command_line);
+        arguments.extend(["-blockdev".to_owned(), disk.to_string()]);
+        self.launch(Ram::Shared(snapshot), size, &arguments).await
+    }
+
+    /// Boots `kernel`, `initrd` and `disk` in the directory, with PCI devices. Writes go to a temporary file.
+    pub async fn boot_with_devices<T, F: Future<Output = io::Result<T>>>(
+        &self,
+        snapshot: &Path,
+        size: Resources,
+        command_line: &str,
+        devices: &[PciAddress],
+        prepare: impl FnOnce(Option<u32>) -> F,
+    ) -> io::Result<(MicroVm, UnixStream, T)> {
+        let disk = format!(
+            "if=none,id=disk,format=raw,snapshot=on,file.locking=off,file.filename={}",
+            escaped(&snapshot.join("disk"))
+        );
+        let mut arguments = boot_arguments(snapshot, command_line);
+        arguments.extend(["-S".to_owned(), "-drive".to_owned(), disk]);
+        arguments.extend(crate::vfio::qemu_arguments(devices));
+        let (mut vm, agent) = self.launch(Ram::Pinned, size, &arguments).await?;
+        let prepared = prepare(vm.user).await?;
+        vm.command("cont", json!({})).await?;
+        Ok((vm, agent, prepared))
     }
 
     /// Starts a clone from `memory`, `state` and `disk` in the directory. Its disk is read-only.
@@ -114,7 +138,7 @@ impl Cloner {
             Some(spare) => spare,
             None => {
                 self.launch(
-                    Some((snapshot, "off")),
+                    Ram::Private(snapshot),
                     size,
                     &[&["-blockdev", &disk], &CLONE[..]].concat(),
                 )
@@ -152,7 +176,7 @@ impl Cloner {
         for size in std::iter::repeat_n(size.filter(|_| self.qemu.version >= SPARES_FROM), missing)
             .flatten()
         {
-            let (vm, agent) = self.launch(None, size, &CLONE).await?;
+            let (vm, agent) = self.launch(Ram::Deferred, size, &CLONE).await?;
             self.spares.send_modify(|all| all.push((size, vm, agent)));
         }
         Ok(())
@@ -166,9 +190,9 @@ impl Cloner {
     /// The monitor is QEMU's standard input and the agent's port its standard output, so nothing waits for a listener.
     async fn launch(
         &self,
-        memory: Option<(&Path, &str)>,
+        ram: Ram<'_>,
         size: Resources,
-        arguments: &[&str],
+        arguments: &[impl AsRef<std::ffi::OsStr>],
     ) -> io::Result<(MicroVm, UnixStream)> {
         let directory = tempfile::TempDir::with_prefix_in("function-", &self.qemu.machines)?;
         let (monitor, agent) = (UnixStream::pair()?, UnixStream::pair()?);
@@ -177,18 +201,12 @@ impl Cloner {
         aws_lc_rs::rand::fill(&mut random).map_err(io::Error::other)?;
         let user = sandbox::user(Generation(u64::from_le_bytes(random)));
 
-        let memory = memory.map(|(snapshot, share)| {
-            format!(
-                "memory-backend-file,id=ram,size={}M,share={share},mem-path={}",
-                size.memory_mb,
-                escaped(&snapshot.join("memory"))
-            )
-        });
         let launcher = Launcher {
             qemu: self.qemu.clone(),
             directory: directory.path().to_owned(),
             user,
             size,
+            pins_memory: matches!(ram, Ram::Pinned),
         };
         let (stdin, stdout) = (
             OwnedFd::from(monitor.1.into_std()?),
@@ -199,9 +217,8 @@ impl Cloner {
             command
                 .args(hardware(&self.qemu, size).split_whitespace())
                 .args(arguments)
-                .args(memory.as_deref().map_or(vec!["-preconfig"], |it| {
-                    vec!["-machine", "memory-backend=ram", "-object", it]
-                }))
+                .args(ram.arguments(size))
+                .env("TMPDIR", directory.path())
                 .stdin(stdin)
                 .stdout(stdout)
                 .stderr(stderr);
@@ -344,6 +361,41 @@ impl MicroVm {
                 ))
             })
     }
+}
+
+impl Ram<'_> {
+    fn arguments(self, size: Resources) -> Vec<String> {
+        let (snapshot, share) = match self {
+            Self::Shared(snapshot) => (snapshot, "on"),
+            Self::Private(snapshot) => (snapshot, "off"),
+            Self::Pinned => return Vec::new(),
+            Self::Deferred => return vec!["-preconfig".to_owned()],
+        };
+        let backend = format!(
+            "memory-backend-file,id=ram,size={}M,share={share},mem-path={}",
+            size.memory_mb,
+            escaped(&snapshot.join("memory"))
+        );
+        ["-machine", "memory-backend=ram", "-object", &backend]
+            .map(str::to_owned)
+            .into()
+    }
+}
+
+fn boot_arguments(snapshot: &Path, command_line: &str) -> Vec<String> {
+    let file = |name| snapshot.join(name).display().to_string();
+    [
+        "-kernel",
+        &file("kernel"),
+        "-initrd",
+        &file("initrd"),
+        "-append",
+        command_line,
+        "-chardev",
+        "ringbuf,id=console,size=1024",
+    ]
+    .map(str::to_owned)
+    .into()
 }
 
 /// The arguments that a template and its clones share.

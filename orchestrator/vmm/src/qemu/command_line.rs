@@ -64,6 +64,8 @@ impl Machine<'_> {
     pub(super) fn arguments(&self) -> Vec<String> {
         let spec = self.spec;
         let mut arguments = ALWAYS.map(str::to_owned).to_vec();
+        // First, so that no other device takes their slot.
+        arguments.extend(crate::vfio::qemu_arguments(&self.devices.pci));
         let mut add = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
         add("-name", format!("guest={}", spec.name));
 

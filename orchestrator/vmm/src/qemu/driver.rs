@@ -48,6 +48,7 @@ impl Driver for Qemu {
             directory: folder.clone(),
             user: sandbox::user(generation),
             size: spec.resources(),
+            pins_memory: !devices.pci.is_empty(),
         };
         launcher
             .daemonize(machine.arguments(), devices.image.is_some())

@@ -11,6 +11,8 @@ use super::{Qemu, pages, process, sandbox};
 
 /// First QEMU version with `-run-with user=`. QEMU 10 removes `-runas`.
 const RUN_WITH: (u32, u32) = (9, 1);
+/// For firmware and the memory of emulated devices.
+const PINNED_EXTRA_MB: u64 = 1024;
 
 #[derive(Clone)]
 pub(super) struct Launcher {
@@ -20,6 +22,8 @@ pub(super) struct Launcher {
     /// The UID that QEMU switches to before the guest starts. `None` keeps the daemon's user.
     pub(super) user: Option<u32>,
     pub(super) size: Resources,
+    /// The guest has a PCI device, for which the kernel pins all of its memory.
+    pub(super) pins_memory: bool,
 }
 
 impl Launcher {
@@ -71,6 +75,15 @@ impl Launcher {
     #[expect(clippy::disallowed_methods, reason = "QEMU itself")]
     fn command(&self, spawn: &str) -> Command {
         let mut command = Command::new(&self.qemu.program);
+        if self.pins_memory {
+            // The firmware remaps memory after QEMU has dropped its privileges.
+            let bytes = (self.size.memory_mb + PINNED_EXTRA_MB) << 20;
+            command = Command::new("prlimit");
+            command
+                .arg(format!("--memlock={bytes}"))
+                .arg("--")
+                .arg(&self.qemu.program);
+        }
         command.current_dir(&self.directory).args([
             "-nodefaults",
             "-no-user-config",
@@ -93,10 +106,13 @@ impl Launcher {
     }
 
     fn missing(&self, error: &io::Error) -> io::Error {
-        io::Error::other(format!(
-            "cannot run `{}`: {error}; install QEMU on this node",
-            self.qemu.program
-        ))
+        io::Error::other(match self.pins_memory {
+            true => format!("cannot run `prlimit`: {error}; install util-linux on this node"),
+            false => format!(
+                "cannot run `{}`: {error}; install QEMU on this node",
+                self.qemu.program
+            ),
+        })
     }
 }
 
@@ -132,6 +148,7 @@ mod tests {
                 qemu,
                 directory: "/m/web.1".into(),
                 user: Some(7),
+                pins_memory: false,
                 size: Resources {
                     cpus: 1,
                     memory_mb: 64,

@@ -253,11 +253,46 @@ fn forks_keep_their_memory_under_ksm() -> Result<()> {
     run("nested", &["ksm"])
 }
 
+#[tier(full, hosts)]
+#[requires(cluster)]
+#[test]
+fn vms_and_functions_get_pci_devices_behind_an_emulated_iommu() -> Result<()> {
+    run("nested", &["vfio"])
+}
+
+#[tier(full, faults)]
+#[requires(cluster)]
+#[test]
+fn operations_survive_outages_leader_changes_and_each_other() -> Result<()> {
+    run("operations-under-faults", &[])
+}
+
 #[tier(standard)]
 #[requires(cluster, "ceph-osd")]
 #[test]
 fn a_ceph_journal_keeps_flushed_writes_through_a_takeover() -> Result<()> {
     run("journal", &[])
+}
+
+#[tier(standard)]
+#[requires(cluster, "nbdinfo")]
+#[test]
+fn flushed_writes_survive_a_destroyed_cache_without_ceph() -> Result<()> {
+    run("store-durability", &["kills"])
+}
+
+#[tier(full, recovery)]
+#[requires(cluster)]
+#[test]
+fn store_durability_holds_through_faults_and_other_features() -> Result<()> {
+    run("store-durability-faults", &[])
+}
+
+#[tier(full, recovery)]
+#[requires(cluster)]
+#[test]
+fn a_durable_vm_fails_over_without_losing_a_write() -> Result<()> {
+    run("store-durability", &["class"])
 }
 
 #[tier(standard)]

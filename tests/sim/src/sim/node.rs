@@ -13,6 +13,7 @@ use glidefs::control::{
     OperationDocument, OperationState, PrepareDocument, PromoteDocument, RenewDataDocument, Reply,
     Request, RestoreDocument, ServerDocument, SnapshotDocument, TakeSnapshotDocument,
 };
+use glidefs::export::context::SyncOptions;
 use glidefs::export::context::shard_map::ShardMap;
 use glidefs::shard::{Shard, ShardConfig};
 use glidefs::switchboard::Switchboard;
@@ -68,7 +69,10 @@ impl Node {
     /// With so many shards, each with a cache as `config` says.
     pub async fn start(sim: &Sim, host: HostId, config: ShardConfig, shards: usize) -> Started {
         let why: Rc<Cell<Option<String>>> = Rc::default();
-        let call = sim.call(host, move |world| serve(world, config, shards));
+        let mut options = SyncOptions::default();
+        // The other seeds cover a server that keeps to the released format.
+        (options.inlines, options.joins_segments) = (sim.seed() % 3 == 2, sim.seed() % 3 == 2);
+        let call = sim.call(host, move |world| serve(world, config, options, shards));
         let pid = call.pid();
         match call.await {
             None => Started::Crashed,
@@ -416,10 +420,11 @@ impl Node {
 async fn serve(
     world: SimWorld,
     config: ShardConfig,
+    options: SyncOptions,
     shards: usize,
 ) -> Result<(Control, Vec<Closer>), String> {
     if shards == 1 {
-        return serve_one(world, config).await;
+        return serve_one(world, config, options).await;
     }
     let mut closers = Vec::new();
     let siblings = ShardMap::new(shards);
@@ -434,6 +439,7 @@ async fn serve(
         config.siblings = view.clone();
         let shard = Box::pin(Shard::open(world.clone(), world.store(), config)).await;
         let shard = Rc::new(shard.map_err(|error| error.to_string())?);
+        shard.set_sync_options(options);
         Box::pin(shard.keep_maps_offline()).await;
         let (stop, stopped) = watch::channel(false);
         let doors = (own, doors.clone());
@@ -477,10 +483,15 @@ fn closer(world: &SimWorld, shard: &Rc<Shard<SimWorld>>) -> Closer {
 }
 
 /// Opens the shard, the listener and the control, and leaves them to their tasks.
-async fn serve_one(world: SimWorld, config: ShardConfig) -> Result<(Control, Vec<Closer>), String> {
+async fn serve_one(
+    world: SimWorld,
+    config: ShardConfig,
+    options: SyncOptions,
+) -> Result<(Control, Vec<Closer>), String> {
     let store = world.store();
     let shard = Box::pin(Shard::open(world.clone(), store, config)).await;
     let shard = Rc::new(shard.map_err(|error| error.to_string())?);
+    shard.set_sync_options(options);
     Box::pin(shard.keep_maps_offline()).await;
     let listener = world.listen(&socket()).await;
     let listener = listener.map_err(|error| format!("cannot listen: {error}"))?;

@@ -2921,7 +2921,7 @@ const LONG: Duration = Duration::from_secs(10);
 
 #[test]
 fn a_detach_leaves_the_store_alone_for_as_long_as_it_asks() {
-    let asked_long = (640..660).filter(|seed| {
+    let asked_long = (620..660).filter(|seed| {
         simulate(*seed, |sim| async move {
             let a = left_behind(&sim).await;
             let asked = asked_once(&sim).await;

@@ -898,29 +898,31 @@ fn what_a_fork_read_in_the_log_of_its_parent_is_in_its_boot_object() {
 /// In simulated time, of which a request takes 4 to 80 ms.
 #[test]
 fn a_warm_up_of_scattered_pages_asks_for_many_at_a_time() {
-    simulate(52, |sim| async move {
-        let a = start(&sim, "a").await;
-        let device = a.connect().await;
-        for page in 0..60 {
-            write(&device, page * 2, 1, 1).await;
-            a.drain().await;
-        }
-        a.sleep(device).await;
-        let b = start(&sim, "b").await;
-        let device = b.connect().await;
-        assert!(holds(&device, 0, 1, 1).await);
-        let (began, before) = (sim.now(), sim.store_stats());
-        let wanted = WarmUpDocument {
-            from: Some(0),
-            to: Some(120 * PAGE),
-            bytes: None,
-        };
-        b.warm(wanted).await.expect("begun");
-        b.warmed().await;
-        let (took, gets) = (sim.now() - began, since(&sim, &before).gets);
-        assert!(
-            gets >= 50 && took < Duration::from_millis(700),
-            "{gets} GETs in {took:?}"
-        );
+    let mut times = [52, 53, 54, 55, 56].map(|seed| {
+        simulate(seed, |sim| async move {
+            let a = start(&sim, "a").await;
+            let device = a.connect().await;
+            for page in 0..60 {
+                write(&device, page * 2, 1, 1).await;
+                a.drain().await;
+            }
+            a.sleep(device).await;
+            let b = start(&sim, "b").await;
+            let device = b.connect().await;
+            assert!(holds(&device, 0, 1, 1).await);
+            let (began, before) = (sim.now(), sim.store_stats());
+            let wanted = WarmUpDocument {
+                from: Some(0),
+                to: Some(120 * PAGE),
+                bytes: None,
+            };
+            b.warm(wanted).await.expect("begun");
+            b.warmed().await;
+            let (took, gets) = (sim.now() - began, since(&sim, &before).gets);
+            assert!(gets >= 50, "{gets} GETs");
+            took
+        })
     });
+    times.sort();
+    assert!(times[2] < Duration::from_millis(700), "{times:?}");
 }

@@ -19,7 +19,8 @@ impl Nodes {
         object: &ObjectRef,
     ) -> Result<Bytes, VolumeError> {
         let fetch = || Box::pin(reader.index(kind, object));
-        let Some(cache) = &reader.bucket.cache else {
+        let is_inline = reader.inline.body(Id(object.id)).is_some();
+        let Some(cache) = reader.bucket.cache.as_ref().filter(|_| !is_inline) else {
             return Ok(fetch().await?.into());
         };
         let key = key(object);

@@ -56,6 +56,7 @@ impl<W: World> Layer<W> {
                     bucket: bucket.clone(),
                     volumes: Volumes::new(&root, bucket.prefix_keys())?.into(),
                     cache: None,
+                    inline: root.content.inline.clone(),
                 },
                 root,
                 cut,

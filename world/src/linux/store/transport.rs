@@ -6,8 +6,8 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use object_store::client::{
 use object_store::{ClientConfigKey, ClientOptions};
 use tokio::time::{Instant, timeout_at};
 
+use super::bulk;
 use crate::sync::watch;
 
 /// Uploads report progress in pieces of this size. hyper queues at most 16 pieces before the socket.
@@ -39,8 +40,38 @@ struct Stalled(Duration);
 #[derive(Debug)]
 pub(super) struct Transport {
     client: reqwest::Client,
+    /// For the threads of [`bulk`]. Built on first use, because a client loads the CA certificates.
+    bulk_client: OnceLock<Option<reqwest::Client>>,
+    settings: ClientSettings,
     is_minio: AtomicBool,
     stall_timeout: Duration,
+}
+
+#[derive(Debug)]
+struct ClientSettings {
+    roots: Option<Vec<reqwest::Certificate>>,
+    is_https_only: bool,
+    connect_timeout: Duration,
+}
+
+impl ClientSettings {
+    fn build(&self) -> reqwest::Result<reqwest::Client> {
+        let mut builder = reqwest::Client::builder();
+        if let Some(roots) = self.roots.clone() {
+            builder = builder.tls_certs_only(roots);
+        }
+        builder
+            .user_agent(concat!("glidefs/", env!("CARGO_PKG_VERSION")))
+            .http1_only()
+            .https_only(self.is_https_only)
+            .connect_timeout(self.connect_timeout)
+            .dns_resolver(Arc::new(RoundRobin::default()))
+            .no_gzip()
+            .no_brotli()
+            .no_zstd()
+            .no_deflate()
+            .build()
+    }
 }
 
 impl Transport {
@@ -55,23 +86,15 @@ impl Transport {
             .get_config_value(&ClientConfigKey::ConnectTimeout)
             .and_then(|text| text.strip_suffix('s')?.parse().ok())
             .map_or(CONNECT_TIMEOUT_MAX, Duration::from_secs);
-        let mut builder = reqwest::Client::builder();
-        if let Some(roots) = roots {
-            builder = builder.tls_certs_only(roots);
-        }
-        let client = builder
-            .user_agent(concat!("glidefs/", env!("CARGO_PKG_VERSION")))
-            .http1_only()
-            .https_only(allow_http.as_deref() != Some("true"))
-            .connect_timeout(connect_timeout.min(stall_timeout))
-            .dns_resolver(Arc::new(RoundRobin::default()))
-            .no_gzip()
-            .no_brotli()
-            .no_zstd()
-            .no_deflate()
-            .build()?;
+        let settings = ClientSettings {
+            roots,
+            is_https_only: allow_http.as_deref() != Some("true"),
+            connect_timeout: connect_timeout.min(stall_timeout),
+        };
         Ok(Self {
-            client,
+            client: settings.build()?,
+            bulk_client: OnceLock::new(),
+            settings,
             is_minio: AtomicBool::new(false),
             stall_timeout,
         })
@@ -101,7 +124,10 @@ impl Transport {
                 progress,
             }),
         });
-        let response = self.client.execute(request.try_into().map_err(http_error)?);
+        let bulk_client =
+            bulk::is_current().then(|| self.bulk_client.get_or_init(|| self.settings.build().ok()));
+        let client = bulk_client.and_then(Option::as_ref).unwrap_or(&self.client);
+        let response = client.execute(request.try_into().map_err(http_error)?);
         let response = self.until_stalled(response, &last_progress).await?;
         let mut response: hyper::Response<reqwest::Body> = response.map_err(http_error)?.into();
         if checksum.is_some()

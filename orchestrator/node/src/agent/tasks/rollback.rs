@@ -8,8 +8,8 @@
 
 use blixard_api::model::Name;
 use orchestrator_state::{
-    Change, Checkpoint, CheckpointChange, ForkedVolume, OperationKind, SnapshotChange,
-    SnapshotPlan, State, Vm,
+    Access, ArchiveChange, Change, Checkpoint, CheckpointChange, Done, ForkedVolume, OperationKind,
+    SnapshotChange, SnapshotPlan, State, Vm, VolumeChange, VolumeOutcome,
 };
 use orchestrator_vmm::Hypervisor;
 
@@ -18,6 +18,7 @@ use crate::agent::{Agent, StepError};
 use crate::operations::{Outcome, Recorder};
 use crate::snapshots::{AUTOMATIC_MAX, disks_of};
 use crate::storage::{Storage, automatic_snapshot};
+use crate::volume_locks::with_lock;
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
     pub(super) async fn roll_back(
@@ -43,13 +44,48 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 "VM `{key}` has no snapshot `{name}`; see `blixard vm snapshot list {key}`"
             )));
         }
-        self.while_locked(
-            vm,
-            self.roll_back_locked(recorder, key, name, checkpoint, request_id),
-        )
-        .await
+        let (mut outcome, replaced) = self
+            .while_locked(
+                vm,
+                self.roll_back_locked(recorder, key, name, checkpoint, request_id),
+            )
+            .await?;
+        for copy in replaced {
+            if let Err(error) = self.move_to_trash(&copy).await {
+                outcome
+                    .notes
+                    .push(format!("cannot delete volume `{}`: {error}", copy.local()));
+            }
+        }
+        Ok(outcome)
     }
 
+    async fn move_to_trash(&self, volume: &Name) -> Result<Done, StepError> {
+        let lock = |token| {
+            Change::Volume(VolumeChange::Lock {
+                name: volume.clone(),
+                node: self.cluster.me,
+                token,
+                access: Access::Detached,
+            })
+        };
+        let retire = async |generation| {
+            self.cluster
+                .submit(
+                    None,
+                    ArchiveChange::RetireVolume {
+                        name: volume.clone(),
+                        generation,
+                        purge: false,
+                    },
+                )
+                .await?;
+            Ok(VolumeOutcome::Deleted)
+        };
+        with_lock(&self.cluster, volume, lock, None, retire).await
+    }
+
+    /// Also returns the copies from an earlier rollback that the VM no longer needs.
     async fn roll_back_locked(
         &self,
         recorder: &mut Recorder,
@@ -57,7 +93,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         name: &str,
         checkpoint: Option<Box<Checkpoint>>,
         request_id: Option<String>,
-    ) -> Result<Outcome, StepError> {
+    ) -> Result<(Outcome, Vec<Name>), StepError> {
         let vm = self.find_vm(key).await?;
         let (plan, schema) = self
             .cluster
@@ -114,11 +150,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 }
             })?;
         let revision = recorder.finish(request_id, vec![result]).await?.revision;
-        Ok(Outcome {
-            revision,
-            notes,
-            replaced_volumes,
-        })
+        Ok((Outcome { revision, notes }, replaced_volumes))
     }
 
     async fn keep_current_state(

@@ -93,7 +93,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     }
 
     /// After a crash, the next attempt of the backup deletes the incomplete snapshot, or its retention does.
-    pub(super) async fn snapshot_for_backup(
+    pub(super) async fn snapshot_disks(
         &self,
         vm: &Vm,
         disks: &[Name],
@@ -105,6 +105,19 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             self.disks.remove_snapshot(disk, name).await.ok();
         }
         outcome
+    }
+
+    /// After a crash, a repeated request adopts the fork.
+    pub(super) async fn fork_disk(
+        &self,
+        vm: &Vm,
+        fork: &blixard_api::model::DiskSpec,
+    ) -> Result<(), StepError> {
+        self.check_local(vm)?;
+        let frozen = self.guests.freeze(&self.cluster, &self.disks, vm).await;
+        let forked = self.disks.make(fork).await;
+        self.guests.thaw(&self.cluster, vm, frozen).await;
+        Ok(forked?)
     }
 
     /// Deletes the memory of a snapshot.

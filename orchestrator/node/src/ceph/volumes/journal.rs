@@ -1,4 +1,4 @@
-//! The `replicated` class: gives the node's GlideFS its journal pool, and sets the durability of volumes.
+//! The `replicated` and `durable` classes: gives the node's GlideFS its journal pool, and sets the durability of volumes.
 
 use std::io;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use blixard_api::client::ClientError;
 use blixard_api::model::Name;
 use blixard_api::storage::Class;
 use glidefs_client::server;
-use glidefs_client::types::DurabilityMode;
+use glidefs_client::types::DurabilityLevel;
 
 use super::{Volumes, failed};
 use crate::ceph::pools::{JOURNAL_POOL, JOURNAL_USER};
@@ -16,13 +16,15 @@ use orchestrator_runtime::program::write_private;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLLS_MAX: u32 = 600;
+/// The newest that a GlideFS without `PUT /api/formats` reads.
+const ROOT_FORMAT_WITHOUT_ROUTE: u16 = 3;
 const REQUESTS_WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Volumes {
     /// Runs before any volume is opened, because GlideFS cannot reload during a migration. Only a `replicated` volume fails with it.
     pub(super) async fn configure_journal(&self, disk: &Name) -> Result<(), DiskError> {
         match self.write_journal_settings().await {
-            Err(error) if self.backing(disk).class == Class::Replicated => Err(failed(disk)(error)),
+            Err(error) if self.backing(disk).needs_ceph() => Err(failed(disk)(error)),
             _ => Ok(()),
         }
     }
@@ -94,6 +96,14 @@ impl Volumes {
         ))
     }
 
+    /// Returns the newest root format that GlideFS reads.
+    pub async fn allow_root_format(&self, format: u16) -> Result<u16, ClientError> {
+        match send(&self.api, server::allow_formats(format)).await {
+            Err(error) if error.is_absent() => Ok(ROOT_FORMAT_WITHOUT_ROUTE),
+            answer => Ok(answer?.root),
+        }
+    }
+
     /// A volume for which no class was chosen keeps its durability.
     pub(super) async fn set_durability(&self, disk: &Name) -> Result<(), ClientError> {
         let Some(backing) = self
@@ -105,8 +115,9 @@ impl Volumes {
         };
         let export = self.export(disk);
         let wanted = match backing.class {
-            Class::Replicated => DurabilityMode::Ceph,
-            _ => DurabilityMode::Local,
+            Class::Replicated if backing.is_durable() => DurabilityLevel::Store,
+            Class::Replicated => DurabilityLevel::Ceph,
+            _ => DurabilityLevel::Local,
         };
         if self.call(api(&export).durability()).await?.durability != wanted {
             // A group has one durability.

@@ -25,7 +25,7 @@ impl Volumes {
             return ceph.create_image(image, disk.size_gb).await;
         };
         if let Ok(name) = parent.parse::<ExportName>()
-            && let Some(pool) = self.backing(&name).pool
+            && let Some(pool) = self.backing(&name).rbd_pool()
         {
             let name = self.export(&name);
             return ceph

@@ -16,7 +16,7 @@ use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_guest::protocol::{AGENT, Process, Request, STOP_FUNCTION};
 use tokio::time::{Instant, timeout};
 
-use super::{MicroVms, PARTS, collect, connect, environment, mode, size};
+use super::{MicroVms, PARTS, boot, collect, connect, environment, mode, size};
 use crate::functions::execute::INIT_WAIT_MAX;
 use crate::functions::{Driver as _, Fault, Output, Setup};
 use crate::guest::Link;
@@ -24,7 +24,7 @@ use crate::storage::Storage as _;
 use crate::storage::images::Upload;
 use crate::storage::images::qemu_img::{self, Location};
 
-const BOOT_WAIT_MAX: Duration = Duration::from_secs(120);
+pub(super) const BOOT_WAIT_MAX: Duration = Duration::from_secs(120);
 const INSTALL_WAIT_MAX: Duration = Duration::from_secs(900);
 /// A tar entry of 1 KiB may need an inode and the 16 KiB of disk that come with it. Unused space costs nothing.
 const DISK_BYTES_PER_CODE_BYTE: u64 = 16;
@@ -53,6 +53,8 @@ pub struct Recipe {
     pub source: Option<Name>,
     /// The guest's /etc/resolv.conf, if the function has a network.
     pub resolver: Option<String>,
+    /// Its instances get PCI devices. The template has none, so the runtime does not start there.
+    pub needs_devices: bool,
 }
 
 pub struct Built {
@@ -78,6 +80,14 @@ impl MicroVms {
             "{} console=ttyS0 no_timer_check panic=-1 blixard_function=1",
             image.command_line
         );
+        let parts = Vec::from_iter(
+            PARTS
+                .into_iter()
+                .chain(recipe.needs_devices.then_some(boot::PART)),
+        );
+        if recipe.needs_devices {
+            boot::pack(directory, recipe, &command_line)?;
+        }
         let (mut template, port) = timeout(
             BOOT_WAIT_MAX,
             Box::pin(
@@ -106,18 +116,9 @@ impl MicroVms {
         timeout(BOOT_WAIT_MAX, template.save(directory)).await??;
 
         report("storing the snapshot");
-        for part in PARTS {
-            let (name, file) = (volume(&version.id, part), directory.join(part));
-            if name != disk {
-                self.create_volume(&name, file.metadata()?.len(), None)
-                    .await?;
-                qemu_img::copy(
-                    Location::File(&file),
-                    Location::Export(&self.disks.socket, name.as_str()),
-                )
+        for part in &parts {
+            self.store_part(&volume(&version.id, part), &directory.join(part), &disk)
                 .await?;
-            }
-            self.disks.take_snapshot(&name, SNAPSHOT).await?;
         }
         report("testing the snapshot");
         self.start(
@@ -128,10 +129,24 @@ impl MicroVms {
             },
         )
         .await?;
-        for part in PARTS {
+        for part in &parts {
             self.disks.release(&volume(&version.id, part)).await?;
         }
         Ok(built)
+    }
+
+    /// Copies a file into a new volume, and snapshots that. The `disk` is a volume already.
+    async fn store_part(&self, name: &Name, file: &Path, disk: &Name) -> Result {
+        if name != disk {
+            self.create_volume(name, file.metadata()?.len(), None)
+                .await?;
+            qemu_img::copy(
+                Location::File(file),
+                Location::Export(&self.disks.socket, name.as_str()),
+            )
+            .await?;
+        }
+        Ok(self.disks.take_snapshot(name, SNAPSHOT).await?)
     }
 
     /// Downloads the image's kernel and initrd, and forks its disk.
@@ -244,7 +259,11 @@ async fn install(link: &Link, recipe: &Recipe) -> Result {
         )
         .await?;
     }
-    if let Some(resolver) = &recipe.resolver {
+    seal(link, recipe.resolver.as_deref()).await
+}
+
+pub(super) async fn seal(link: &Link, resolver: Option<&str>) -> Result {
+    if let Some(resolver) = resolver {
         shell(link, &["cat >/etc/resolv.conf"], resolver).await?;
     }
     shell(link, &[SEAL], "").await.map(drop)
@@ -253,6 +272,23 @@ async fn install(link: &Link, recipe: &Recipe) -> Result {
 /// Starts the runtime. If it must not be cloned, this stops it again: it has been tested, and its files are cached.
 async fn initialize(link: &Link, recipe: &Recipe) -> Result<Built> {
     let (started, spec) = (Instant::now(), &recipe.spec);
+    if recipe.needs_devices && spec.runtime != Some(Runtime::Nix) {
+        shell(
+            link,
+            &[RESET],
+            &serde_json::to_string(&environment::process(recipe, false))?,
+        )
+        .await?;
+        let snapshot = SnapshotInfo::new(
+            SnapshotMode::BeforeInit,
+            "instances with PCI devices boot".to_owned(),
+        );
+        return Ok(Built {
+            snapshot,
+            output: Output::new(recipe.version.number, Start::Cold),
+            took: started.elapsed(),
+        });
+    }
     let request = Request::StartFunction {
         process: environment::process(recipe, mode::may_clone(spec)),
         is_nix: spec.runtime == Some(Runtime::Nix),

@@ -59,6 +59,8 @@ pub(super) struct Snapshot {
     used_ms: AtomicU64,
     pub(super) was_invoked: AtomicBool,
     needs_working_set: AtomicBool,
+    /// Set once the directory also has a kernel and an initrd.
+    pub(super) boot: OnceCell<super::boot::Header>,
 }
 
 impl Snapshots {
@@ -157,6 +159,7 @@ impl Snapshots {
             used_ms: now_ms().into(),
             was_invoked: false.into(),
             needs_working_set: header.is_none().into(),
+            boot: OnceCell::new(),
         }))
     }
 
@@ -316,7 +319,11 @@ impl MicroVms {
 
     async fn purge(&self, cluster: &Cluster, id: Name) -> io::Result<()> {
         let is_shared = cluster.known().look(|state| state.is_shared(&id));
-        for part in PARTS.into_iter().filter(|_| !is_shared) {
+        for part in PARTS
+            .into_iter()
+            .chain([super::boot::PART])
+            .filter(|_| !is_shared)
+        {
             // A later attempt has a higher generation, so it can take over from a node that failed.
             self.disks
                 .delete(&volume(&id, part), Generation(now_ms()))

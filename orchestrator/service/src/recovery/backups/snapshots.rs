@@ -175,7 +175,7 @@ impl Node {
             }
             self.make_room_for_backup(disk, snapshot).await?;
         }
-        let task = Task::SnapshotForBackup {
+        let task = Task::SnapshotDisks {
             name: snapshot.clone(),
             disks: disks.to_vec(),
         };
