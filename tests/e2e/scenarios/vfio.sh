@@ -58,7 +58,7 @@ prints '"device-two hello"' blixard fn invoke reader
 
 step 'a VM waits for a free device'
 create second --device gpu --no-wait
-eventually bash -c 'blixard vm show second | grep -q "0 of its .gpu. devices are free"'
+eventually bash -c 'blixard plan second | grep -q "0 of its .gpu. devices are free"'
 blixard fn delete reader
 eventually guest second true
 prints device-two guest second "$READ_DEVICE"

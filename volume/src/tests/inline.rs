@@ -75,7 +75,7 @@ fn a_release_a_snapshot_or_a_large_cut_leaves_the_released_format() {
             change.snapshots = vec![SnapshotChange::Take {
                 id: Id([1; 16]),
                 name: "s".to_owned(),
-            }]
+            }];
         },
         |node, volume, change| change.segments = vec![node.upload(volume, vec![data(9, &[9])])],
         |_, volume, _| volume.allow_inline(false),
