@@ -14,7 +14,7 @@ check_checkpoint_in_outage() {
     s3_set delay_ms=1500
     blixard vm snapshot create db lost --with-memory &>/dev/null &
     sleep 4
-    cut_store
+    cut_store ''
     eventually guest db true
     restore_store
     s3_set delay_ms=0
@@ -54,7 +54,7 @@ check_stop_during_rollback() {
     s3_set delay_ms=1000
     blixard vm snapshot restore db one-cpu &>/dev/null &
     eventually shows rollback blixard vm show db
-    cut_store
+    cut_store ''
     refuses 'is being rolled back' blixard vm stop db --now
     restore_store
     s3_set delay_ms=0
@@ -81,7 +81,7 @@ check_stop_behind_stuck_starts() {
     seq -f 'queued-%g' "$QUEUED" >queued
     blixard vm create source --image halt --memory 32
     blixard vm snapshot create source halted
-    cut_store
+    cut_store ''
     xargs -P 8 -I{} blixard vm create {} --image halt --memory 32 --no-wait <queued >/dev/null
     sleep 20
     blixard vm stop "queued-$QUEUED" --now --no-wait
