@@ -1,10 +1,8 @@
 #!/usr/bin/env bash
-# Nodes with failed or full disks, and nodes that return changed.
-# The argument `short` runs only the failed cache and the changed node. STEPS selects among the checks.
+# Nodes with failed or full disks, and nodes that return changed. STEPS selects among the checks.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
 CHECKS=(clock full_disk failed_cache changed_node leftovers)
-[[ ${1:-} != short ]] || CHECKS=(failed_cache changed_node)
 own_disk n1 1G
 own_disk n1/cache 2G
 start_cluster 1

@@ -178,7 +178,7 @@ differs() {
 
 # eventually COMMAND...: retries for $PATIENCE seconds.
 eventually() {
-    local - status deadline=$((SECONDS + ${PATIENCE:-90}))
+    local - status deadline=$((SECONDS + ${PATIENCE:-150}))
     # As a loop's condition, a function would continue after a failed command.
     set +e
     while true; do

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# An OCI image as a container on two nodes: its process, volumes, restarts and traffic. STEPS selects among the checks.
+# An OCI image as a container on two nodes: its process, volumes, restarts and traffic.
+# The argument `short` boots only one VM. STEPS selects among the checks.
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/e2e/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
@@ -118,4 +119,6 @@ check_job() {
 }
 
 setup
-run_steps process traffic ingress restarts volumes replacement job
+CHECKS=(process traffic ingress restarts volumes)
+[[ ${1:-} == short ]] || CHECKS+=(replacement job)
+run_steps "${CHECKS[@]}"

@@ -4,7 +4,6 @@
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
-PATIENCE=90
 
 setup() {
     start_cluster 3

@@ -2,7 +2,6 @@
 # Faults for a three-node cluster, and guests that write records through them. Source it first, instead of cluster.sh.
 # shellcheck source=tests/e2e/scenarios/cluster.sh
 . "$(dirname "${BASH_SOURCE[0]}")/cluster.sh"
-PATIENCE=150
 # On a busy host the default timeouts cause elections.
 NODE_CONFIG='raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 3000 }'
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # The guest agent (exec, cp, health, freeze, clock), console logs and volumes, on two nodes with user-mode networking.
+# The argument `short` boots only one VM.
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/e2e/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
@@ -79,6 +80,7 @@ guest a 'date -s 2001-01-01' >/dev/null
 blixard vm suspend a
 blixard vm resume a
 eventually guest a "test \$(date +%s) -ge $EPOCHSECONDS"
+[[ ${1:-} != short ]] || exit 0
 
 step 'a snapshot includes unsynced writes'
 guest a 'echo 0 >/proc/sys/vm/dirty_writeback_centisecs; echo unsynced >/note'

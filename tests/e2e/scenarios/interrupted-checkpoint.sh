@@ -2,7 +2,6 @@
 # A power cut during a checkpoint leaves the earlier one restorable, and the old node can save the VM's memory again.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
-PATIENCE=90
 
 start_cluster 3
 blixard vm create db --image base --memory 192

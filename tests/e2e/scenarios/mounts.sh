@@ -3,7 +3,6 @@
 # shellcheck disable=SC2016 # The backticks are part of the messages.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
-PATIENCE=60
 
 # volume_from NAME: creates a volume with the content of NAME.raw.
 volume_from() {

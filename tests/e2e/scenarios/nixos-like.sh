@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# On a host laid out like NixOS (scripts/nixos-like): a VM with a share, an OCI image and the sample function.
-# With the argument `long`: the other function runtimes, and a flake VM that wakes on a second such host through S3.
+# On a host laid out like NixOS (scripts/nixos-like): a VM with a share, and the sample function.
+# With the argument `long`: an OCI image, the other function runtimes, and a flake VM that wakes on a second such host through S3.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
 # shellcheck source=tests/e2e/scenarios/host-checks.sh
@@ -49,4 +49,4 @@ check_flake() {
 step 'the host has no files of the distribution'
 prints '/bin/sh /usr/bin /usr/bin/env' nixos /bin/sh -c 'shopt -s nullglob; echo /bin/* /lib* /sbin* /usr/* /usr/*/*'
 start_daemon 1
-if [[ ${1:-} == long ]]; then run_steps python provided flake; else run_steps base oci nix; fi
+if [[ ${1:-} == long ]]; then run_steps oci python provided flake; else run_steps base nix; fi

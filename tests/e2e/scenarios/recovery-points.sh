@@ -4,7 +4,7 @@
 # shellcheck disable=SC2016 # The backticks are part of the messages.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
-PATIENCE=90 NEVER='0 0 29 2 *'
+NEVER='0 0 29 2 *'
 start_cluster 1
 
 names() { blixard --json "$@" | jq -r 'map(.name) | join(" ")'; }

@@ -10,7 +10,7 @@ unset "${!E2B_@}"
 export PIP_NO_INDEX=1 PIP_FIND_LINKS="$BIN/../wheels"
 PLAIN_HTTP='{ listen = "0.0.0.0:3000" }'
 NODE_CONFIG+=$'\n'"api.sandboxes = $PLAIN_HTTP"
-PATIENCE=60 NODES=2 CHECKS=(commands files port detach access egress lifecycle expiry full_cluster npm)
+NODES=2 CHECKS=(commands files port detach access egress lifecycle expiry full_cluster npm)
 if [[ ${1:-} == long ]]; then
     NODES=3
     CHECKS+=(auto_pause templates image_build registry interpreter websocket tls migration restart vm_egress function_egress quota leader_change node_loss)

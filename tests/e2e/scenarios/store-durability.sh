@@ -5,7 +5,6 @@
 . "$(dirname "$0")/faults.sh"
 # shellcheck source=tests/e2e/scenarios/ceph.sh
 . "$SCENARIOS/ceph.sh"
-PATIENCE=90
 # With this delay, only a flush can save a write.
 SETTINGS='sync_delay_ms = 600000'
 

@@ -4,7 +4,6 @@
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
 export XDG_CONFIG_HOME="$WORK/config"
-PATIENCE=60
 NODE_CONFIG+=$'\napi.listen = "0.0.0.0:8443"'
 
 shop() { blixard --context shop "$@"; }

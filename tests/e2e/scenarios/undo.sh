@@ -2,7 +2,6 @@
 # Mistakes can be undone: the trash, backups of deleted VMs, and a restore drill. STEPS selects among the checks.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
-PATIENCE=90
 NEVER='0 0 29 2 *'
 start_cluster 1
 blixard volume create data --size 16M

@@ -25,7 +25,7 @@ use test_harness::server::{self, wait_until};
 use test_harness::{http, tool};
 
 const SUM: &str = "sha256sum </data/file";
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_secs(150);
 const CLIENT_PAUSE: Duration = Duration::from_millis(150);
 
 /// Checks a script's exit code, and that its output contains `text`.
@@ -385,7 +385,7 @@ fn use_api(cluster: &Cluster, nodes: usize) -> Result<Arc<Mutex<History>>> {
 }
 
 /// Three hosts before an S3 server. The one with the machine is cut off while it sleeps, and while it runs, and then loses its power.
-#[tier(standard)]
+#[tier(full, faults)]
 #[requires(cluster)]
 #[test]
 fn a_machine_outlives_the_loss_of_its_node() -> Result<()> {

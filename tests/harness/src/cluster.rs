@@ -18,6 +18,8 @@ use crate::site::text;
 use crate::tool::{self, Background, Talk};
 
 const START_WAIT_MAX: Duration = Duration::from_secs(60);
+/// An emulated guest needs up to 15 s of CPU to boot, and may get a quarter of a core.
+const BOOT_WAIT_MAX: Duration = Duration::from_secs(240);
 /// A console says so many lines at most before its answer.
 const LINES_MAX: usize = 2000;
 
@@ -365,7 +367,7 @@ impl Cluster {
     pub fn wait_for_shell(&self, node: usize, machine: &str, life: usize) -> Result<()> {
         let log = self.data(node).join(format!("logs/{machine}.log"));
         let lives = || read(&log).matches("built-in shell").count();
-        let is_up = wait_until(START_WAIT_MAX, || lives() >= life);
+        let is_up = wait_until(BOOT_WAIT_MAX, || lives() >= life);
         ensure!(is_up, "{machine} does not boot\n{}", read(&log));
         Ok(())
     }

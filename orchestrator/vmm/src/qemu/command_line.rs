@@ -86,7 +86,10 @@ impl Machine<'_> {
         add("-action", "shutdown=pause".to_owned());
         if let Some(kernel) = &spec.kernel {
             add("-kernel", kernel.display().to_string());
-            add("-append", spec.command_line.clone());
+            add(
+                "-append",
+                kernel_arguments(&spec.command_line, self.accelerator),
+            );
         } else {
             // The firmware and the boot loader then print to the serial console.
             add("-machine", "graphics=off".to_owned());
@@ -267,6 +270,16 @@ impl Machine<'_> {
     }
 }
 
+/// Linux counts timer interrupts in a busy loop while it boots. An emulated guest on a busy host misses them, and then
+/// panics or picks a timer that does not work. Under KVM, Linux skips that check by itself.
+fn kernel_arguments(command_line: &str, accelerator: Accelerator) -> String {
+    match accelerator {
+        Accelerator::Kvm => command_line.to_owned(),
+        // In front, because arguments after `--` belong to init.
+        Accelerator::Tcg => format!("no_timer_check {command_line}"),
+    }
+}
+
 fn guid(id: u128) -> String {
     let hex = format!("{id:032x}");
     [
@@ -370,6 +383,10 @@ mod tests {
         };
         assert!(says("-m", "262144K") && says("-smp", "2") && says("-kernel", "/k"));
         assert!(says("-append", "console=ttyS0"));
+        assert_eq!(
+            kernel_arguments("quiet -- a", Accelerator::Tcg),
+            "no_timer_check quiet -- a"
+        );
 
         let log = "logfile=/l/web,,1.log,";
         assert!(arguments.iter().any(|it| it.contains(log)));

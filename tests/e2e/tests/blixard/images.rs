@@ -28,8 +28,10 @@ fn an_image_boots_on_any_node_and_outlives_its_files() -> Result<()> {
     );
     expect(&cluster, &apply, 0, "web: new");
     cluster.wait_for_shell(1, "web", 1)?;
+    // Only an emulated guest gets `no_timer_check`.
+    let booted = cluster.say(0, "web", "cat /data/greeting /proc/cmdline | xargs")?;
     assert_eq!(
-        cluster.say(0, "web", "cat /data/greeting /proc/cmdline | xargs")?,
+        booted.replace("no_timer_check ", ""),
         "hello quiet from=image console=ttyS0"
     );
 

@@ -93,8 +93,21 @@ fn vms_on_a_network_stay_connected_and_isolated() -> Result<()> {
 fn the_ingress_containers_exec_and_lambda_work_on_one_cluster() -> Result<()> {
     run(
         "shared",
-        &["ingress", "containers", "guest", "devices", "lambda short"],
+        &[
+            "ingress",
+            "containers short",
+            "guest short",
+            "devices",
+            "lambda short",
+        ],
     )
+}
+
+#[tier(full, workloads)]
+#[requires(cluster, "script", "umoci", "skopeo", "nginx")]
+#[test]
+fn containers_are_replaced_and_volumes_move_between_vms() -> Result<()> {
+    run("shared", &["containers", "guest"])
 }
 
 #[tier(full, workloads)]
@@ -162,7 +175,7 @@ fn no_event_is_lost_in_a_node_failure_and_a_deploy() -> Result<()> {
     run("events", &[])
 }
 
-#[tier(standard)]
+#[tier(full, functions)]
 #[requires(cluster, "aws", "target/wheels", "node", "socat")]
 #[test]
 fn python_and_nodejs_functions_reach_a_private_database() -> Result<()> {
@@ -372,7 +385,7 @@ fn a_git_push_rolls_a_deployment_without_a_failed_request() -> Result<()> {
     run("gitops", &[])
 }
 
-#[tier(standard)]
+#[tier(full, recovery)]
 #[requires(cluster)]
 #[test]
 fn a_backup_restores_a_vm_on_a_new_cluster() -> Result<()> {
@@ -400,13 +413,6 @@ fn vms_keep_their_writes_through_power_cuts_and_store_outages() -> Result<()> {
     run("failover", &[])
 }
 
-#[tier(standard)]
-#[requires(cluster, loop_device, "xfs_io")]
-#[test]
-fn a_broken_node_hands_over_its_vms_and_rejoins() -> Result<()> {
-    run("broken-nodes", &["short"])
-}
-
 #[tier(full, faults)]
 #[requires(cluster, loop_device, "xfs_io", "faketime")]
 #[test]
@@ -421,7 +427,7 @@ fn deleted_vms_return_from_the_trash_and_from_backups() -> Result<()> {
     run("undo", &[])
 }
 
-#[tier(standard)]
+#[tier(full, recovery)]
 #[requires(cluster, "mkfs.btrfs")]
 #[test]
 fn a_failed_mount_is_reported_and_no_data_is_formatted() -> Result<()> {
@@ -477,14 +483,14 @@ fn vms_keep_running_through_a_rolling_upgrade() -> Result<()> {
     run("upgrade", &[])
 }
 
-#[tier(standard)]
+#[tier(full, workloads)]
 #[requires(cluster, "git", "nix")]
 #[test]
 fn a_gitops_source_is_confined_to_its_namespace() -> Result<()> {
     run("gitops-namespace", &[])
 }
 
-#[tier(standard)]
+#[tier(full, workloads)]
 #[requires(cluster)]
 #[test]
 fn two_teams_use_the_same_names() -> Result<()> {
@@ -502,7 +508,7 @@ fn earlier_function_versions_respect_the_memory_quota() -> Result<()> {
 #[requires(cluster, "socat")]
 #[test]
 fn memory_is_saved_by_pages_and_forks_share_it() -> Result<()> {
-    run("memory", &[])
+    run("memory", &["short"])
 }
 
 #[tier(full, memory)]

@@ -84,7 +84,10 @@ impl Machine<'_> {
         add("-kernel", self.kernel.display().to_string());
         add("-initrd", self.initramfs.display().to_string());
         // A panic ends the machine at once, instead of a guest that says nothing any more.
-        add("-append", "console=ttyS0 quiet panic=-1".to_owned());
+        add(
+            "-append",
+            "console=ttyS0 quiet panic=-1 no_timer_check".to_owned(),
+        );
         add("-serial", format!("file:{}", self.console.display()));
         add(
             "-chardev",
