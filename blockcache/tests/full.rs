@@ -264,6 +264,7 @@ fn a_write_that_waits_for_many_chunks_is_woken() {
     }
 }
 
+#[test_attributes::tier(full, simulation)]
 #[test]
 fn long_records_that_nobody_publishes_are_moved_again_and_again_and_stop_nobody() {
     const MIB: u64 = 1 << 20;

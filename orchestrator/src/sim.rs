@@ -691,6 +691,7 @@ fn machines_that_run_on_where_nobody_hears_them_are_found() {
     find(Planted::NoGuard, |it| it.contains("runs on"));
 }
 
+#[test_attributes::tier(full, simulation)]
 #[test]
 fn answers_that_are_out_of_date_are_found() {
     find(Planted::OldAnswers, |it| {

@@ -45,6 +45,7 @@ fn a_failover_finds_all_disks_at_one_instant() {
     }
 }
 
+#[test_attributes::tier(full, simulation)]
 #[test]
 fn disks_that_are_published_apart_are_found() {
     assert!(

@@ -55,6 +55,7 @@ fn incremental_saves_keep_every_page_and_the_mapped_image() {
     }
 }
 
+#[test_attributes::tier(full, simulation)]
 #[test]
 fn a_driver_that_forgets_its_mapping_is_found() {
     assert!(
@@ -111,6 +112,7 @@ fn memory_survives_a_stalled_hypervisor_broken_nodes_and_a_store_outage() {
     }
 }
 
+#[test_attributes::tier(full, simulation)]
 #[test]
 fn a_resume_returns_to_the_only_node_that_has_recovered() {
     for repaired in outages::ALL {

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # A failover discards flushed writes only if the VM's policy allows it, and then they can be recovered.
-# The argument `short` leaves out the store outage and the manual policy. STEPS selects among the checks.
+# The argument `short` runs only the lossless policy. STEPS selects among the checks.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
 CHECKS=(power_cut store_outage lossless manual)
-[[ ${1:-} != short ]] || CHECKS=(power_cut lossless)
+[[ ${1:-} != short ]] || CHECKS=(lossless)
 start_cluster 3
 blixard vm create db --image base --memory 128 --disk data:16M:/data
 eventually write_records db 1 1

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # A deployment that follows a git branch, on three nodes. An update, a rollback and a drain must fail no request.
-# The argument `short` runs only the update, with two replicas on one node.
+# The argument `short` runs only the update, with one replica on one node.
 # shellcheck disable=SC2016 # The guests and nginx expand these variables.
 # shellcheck source=tests/e2e/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
@@ -11,7 +11,7 @@
 export GIT_CONFIG_GLOBAL=/dev/null
 PATIENCE=400
 NODES=(1 2 3) REPLICAS=3 VERSIONS=(v1 v2 broken)
-[[ ${1:-} != short ]] || NODES=(1) REPLICAS=2 VERSIONS=(v1 v2)
+[[ ${1:-} != short ]] || NODES=(1) REPLICAS=1 VERSIONS=(v1 v2)
 start_remote_cluster "${NODES[@]}"
 
 push() {

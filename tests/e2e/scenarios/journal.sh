@@ -132,10 +132,16 @@ check_full() {
     ceph osd pool set-quota journal max_objects 1
     eventually ceph_matches '.checks | has("POOL_FULL")' health
     expect_fallback full
-    prints 0 metric 1 full up
+    eventually is_down_after_flush full
     ceph osd pool set-quota journal max_objects 0
     eventually prints 1 metric 1 full up
     glidefs_on 1 export detach full
+}
+
+# A full pool still accepts a new, empty journal, so the gauge is down only from a flush until the next retry.
+is_down_after_flush() {
+    nbd 1 "$1" 'h.pwrite(page, 0); h.flush()'
+    prints 0 metric 1 "$1" up
 }
 
 check_outage() {

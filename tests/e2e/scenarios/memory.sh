@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Suspends, checkpoints and forks a guest that checksums its memory. `short` runs the three main checks. `long` runs 50
+# Suspends, checkpoints and forks a guest that checksums its memory. `short` runs only the main checks. `long` runs 50
 # cycles and 100 forks. `faults` stalls the hypervisor and makes resumes fail. STEPS selects among the checks.
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/e2e/scenarios/faults.sh
@@ -7,7 +7,7 @@
 CYCLES=3 FORKS=3
 [[ ${1:-} != long ]] || CYCLES=50 FORKS=100
 CHECKS=(lazy cycles broken_node migration forks checkpoints balloon reboot)
-[[ ${1:-} != short ]] || CHECKS=(lazy forks checkpoints) FORKS=2
+[[ ${1:-} != short ]] || CHECKS=(lazy migration forks checkpoints) FORKS=2
 [[ ${1:-} != faults ]] || CHECKS=(broken_cluster long_outage stalls)
 
 # store_mib sent|received: the total of all nodes.

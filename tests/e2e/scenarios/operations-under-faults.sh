@@ -7,7 +7,7 @@ QUEUED=${QUEUED:-100}
 
 has_phase() { prints "$2" field "$1" phase; }
 snapshots() { blixard --json "$1" snapshot list "$2" | jq -r '.[].name'; }
-leader() { blixard --json nodes | jq -r '.[] | select(.role == "leader" or .is_leader).name'; }
+leader() { blixard --json nodes | jq -r '.[] | select(.role == "leads").name'; }
 
 # KubeVirt issue 9998: a snapshot that fails leaves the guest frozen.
 check_checkpoint_in_outage() {

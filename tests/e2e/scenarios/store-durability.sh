@@ -5,6 +5,7 @@
 . "$(dirname "$0")/faults.sh"
 # shellcheck source=tests/e2e/scenarios/ceph.sh
 . "$SCENARIOS/ceph.sh"
+PATIENCE=150
 # With this delay, only a flush can save a write.
 SETTINGS='sync_delay_ms = 600000'
 

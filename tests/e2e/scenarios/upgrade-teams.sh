@@ -4,6 +4,7 @@
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
+PATIENCE=150
 export XDG_CONFIG_HOME="$WORK/config" GIT_CONFIG_GLOBAL=/dev/null
 NODE_CONFIG+=$'\napi.listen = "0.0.0.0:8443"'
 OLD_BIN=${OLD_BIN:-$BIN}

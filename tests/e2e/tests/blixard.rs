@@ -92,7 +92,7 @@ fn told_another(cluster: &Cluster) -> Result<String> {
     Ok(String::from_utf8_lossy(&told.stderr).into_owned())
 }
 
-#[tier(standard)]
+#[tier(full, faults)]
 #[requires(root, guest, "nbdinfo")]
 #[test]
 fn a_machine_outlives_its_node_sleeps_and_wakes_with_its_disk() -> Result<()> {

@@ -240,7 +240,7 @@ fn a_vhost_user_disk_stalls_while_its_server_is_dead_and_loses_nothing() -> Resu
 }
 
 /// Through `glidefs ublk`, in the guest: a block device without an NBD client of the kernel's.
-#[tier(standard)]
+#[tier(full, glidefs)]
 #[requires(guest, "target/guest-kernel-newest/vmlinuz")]
 #[test]
 fn a_ublk_device_stalls_while_its_server_is_dead_and_loses_nothing() -> Result<()> {

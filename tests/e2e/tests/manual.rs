@@ -1,6 +1,7 @@
 //! The manual's links resolve, its CLI reference matches the programs, and its tutorial works.
 #![expect(clippy::disallowed_methods, reason = "the manual is real files")]
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
@@ -82,60 +83,89 @@ fn relative_links_and_their_anchors_resolve() -> Result<()> {
     Ok(())
 }
 
-/// Appends the help of a command and of its subcommands. Options in `COMMON` appear once per program.
-fn append_help(page: &mut String, command: &[&str]) -> Result<()> {
-    const COMMON: [&str; 5] = [
-        "-h, --help",
-        "--api <",
-        "--token <",
-        "--socket <SOCKET>",
-        "-o, --output <FORMAT>",
-    ];
-    let program = server::built(command[0])?;
-    let help = tool::run(
-        "env",
-        &[&["-i", text(&program)], &command[1..], &["-h"]].concat(),
-    )?;
-    let heading = "#".repeat(command.len() + 1);
-    *page += &format!("\n{heading} {}\n\n```text\n", command.join(" "));
-    for line in help.lines() {
-        let description = line.rsplit("  ").next().unwrap_or(line);
-        if !COMMON.iter().any(|it| line.trim().starts_with(it))
-            || description == line.trim()
-            || !page.contains(description)
-        {
-            *page += &format!("{}\n", line.trim_end());
+/// A program's page of the CLI reference.
+struct Reference {
+    page: String,
+    /// The options that appear only where they first occur.
+    shared: &'static [&'static str],
+    /// Those that have appeared, each as the words of its help.
+    seen: BTreeSet<String>,
+}
+
+impl Reference {
+    /// Appends the help of a command and of its subcommands.
+    fn append(&mut self, command: &[&str]) -> Result<()> {
+        let program = server::built(command[0])?;
+        let help = tool::run(
+            "env",
+            &[&["-i", text(&program)], &command[1..], &["-h"]].concat(),
+        )?;
+        if command.len() > 1 {
+            self.page += &format!("\n{} {}\n", "#".repeat(command.len()), command.join(" "));
         }
+        self.page += "\n```text\n";
+        // A long option has its description on the next line.
+        let lines = Vec::from_iter(help.lines().map(str::trim_end));
+        for entry in lines.chunk_by(|_, next| next.starts_with("          ")) {
+            let words = Vec::from_iter(entry.iter().flat_map(|it| it.split_whitespace()));
+            let is_shared = words.iter().take(2).any(|it| self.shared.contains(it));
+            if !is_shared || self.seen.insert(words.join(" ")) {
+                self.page += &(entry.join("\n") + "\n");
+            }
+        }
+        self.page += "```\n";
+        let rows = help.lines().skip_while(|it| *it != "Commands:").skip(1);
+        rows.map_while(|it| it.split_whitespace().next())
+            .filter(|it| *it != "help")
+            .try_for_each(|name| self.append(&[command, &[name]].concat()))
     }
-    *page += "```\n";
-    let rows = help.lines().skip_while(|it| *it != "Commands:").skip(1);
-    for name in rows
-        .map_while(|it| it.split_whitespace().next())
-        .filter(|it| *it != "help")
-    {
-        append_help(page, &[command, &[name]].concat())?;
-    }
-    Ok(())
 }
 
 #[tier(standard)]
 #[test]
 fn the_cli_reference_is_current() -> Result<()> {
-    let mut page = "# Command-line reference\n\nGenerated from each command's help; `scripts/test docs` updates it. The common options `--help`, `--api`, `--token`,\n`--socket` and `--output` are listed only where they first occur.\n".to_owned();
-    for program in ["glidefs", "blixard", "blixardd"] {
-        append_help(&mut page, &[program])?;
+    let programs: [(_, &[_], _); 3] = [
+        (
+            "glidefs",
+            &["--help", "--api", "--token", "--ca-file"],
+            " Commands that talk to a server also take `--api`, `--token` and `--ca-file`, as [`glidefs status`](#glidefs-status) does.",
+        ),
+        (
+            "blixard",
+            &[
+                "--help",
+                "--socket",
+                "--context",
+                "--namespace",
+                "--json",
+                "--output",
+            ],
+            " The options in the first block apply to every command, and are not repeated.",
+        ),
+        ("blixardd", &["--help"], ""),
+    ];
+    for (program, shared, note) in programs {
+        let mut reference = Reference {
+            page: format!(
+                "# {program}\n\nThis page is generated from the program's help by `scripts/test docs`.{note}\n"
+            ),
+            shared,
+            seen: BTreeSet::new(),
+        };
+        reference.append(&[program])?;
+        let page = reference
+            .page
+            .replace("\nOptions:\n\n", "\n")
+            .replace("\n\nOptions:\n```", "\n```");
+        let path = root().join(format!("docs/reference/cli/{program}.md"));
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            std::fs::write(&path, &page)?;
+        }
+        ensure!(
+            std::fs::read_to_string(path)? == page,
+            "the page of {program} is out of date: run `scripts/test docs`"
+        );
     }
-    let page = page
-        .replace("\nOptions:\n\n", "\n")
-        .replace("\nOptions:\n```", "```");
-    let path = root().join("docs/reference/cli.md");
-    if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(&path, &page)?;
-    }
-    ensure!(
-        std::fs::read_to_string(path)? == page,
-        "out of date: run `scripts/test docs`"
-    );
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use test_e2e::life::{Event, Life};
 use test_e2e::power::PowerCuts;
 use test_harness::guest::Kernel;
 
-#[tier(standard)]
+#[tier(full, glidefs)]
 #[requires(guest)]
 #[test]
 fn what_was_flushed_survives_the_power_of_the_servers_host() -> Result<()> {

@@ -12,7 +12,7 @@ fn with_disk(nodes: usize) -> Result<Cluster> {
     Ok(cluster)
 }
 
-#[tier(standard)]
+#[tier(full, workloads)]
 #[requires(guest, "qemu-img", "sfdisk")]
 #[test]
 fn an_image_boots_on_any_node_and_outlives_its_files() -> Result<()> {

@@ -4,31 +4,46 @@ use test_harness::warm_wake::Guest;
 
 use super::*;
 
-#[tier(standard)]
-#[requires(guest)]
-#[test]
-fn a_vm_wakes_where_its_data_is_cached() -> Result<()> {
-    const MEBIBYTES: u64 = 256;
-    const FETCHED_BYTES_MAX: u64 = (MEBIBYTES << 20) / 20;
+fn fetched_bytes_max(mebibytes: u64) -> u64 {
+    (mebibytes << 20) / 20
+}
+
+/// Writes a file of this size, and sleeps and wakes the VM.
+fn wake_on_the_warm_node(mebibytes: u64) -> Result<Guest> {
     let image = cluster::image()?;
     let mut guest = Guest::start(&image)?;
     let warm = guest.node;
-    guest.write(MEBIBYTES)?;
+    guest.write(mebibytes)?;
     guest.sleep()?;
     let mut best = serde_json::Value::Null;
     let is_reported = wait_until(PATIENCE, || {
         best = guest.cluster.ask(1, &["plan", "web"]).unwrap_or_default()["nodes"][0].clone();
-        best["cached_bytes"].as_u64() >= Some(MEBIBYTES << 20)
+        best["cached_bytes"].as_u64() >= Some(mebibytes << 20)
     });
     ensure!(is_reported && node_of(&best["name"])? == warm, "{best}");
     ensure!(best["cached_percent"].as_u64() >= Some(95), "{best}");
     let wake = guest.wake(&[])?;
     ensure!(
-        guest.node == warm && wake.fetched_bytes < FETCHED_BYTES_MAX,
+        guest.node == warm && wake.fetched_bytes < fetched_bytes_max(mebibytes),
         "{wake:?}"
     );
+    Ok(guest)
+}
 
-    // The first node stays warm although the VM ran, and wrote, on another node since.
+#[tier(standard)]
+#[requires(guest)]
+#[test]
+fn a_vm_wakes_where_its_data_is_cached() -> Result<()> {
+    wake_on_the_warm_node(64).map(drop)
+}
+
+#[tier(full, workloads)]
+#[requires(guest)]
+#[test]
+fn a_node_stays_warm_while_its_vm_writes_on_another() -> Result<()> {
+    const MEBIBYTES: u64 = 256;
+    let mut guest = wake_on_the_warm_node(MEBIBYTES)?;
+    let warm = guest.node;
     let copies = || guest.cluster.log(warm).matches("is_complete=true").count();
     let copies_before = copies();
     let other = node_of(&guest.cluster.ask(0, &["vm", "migrate", "web"])?["node"])?;
@@ -44,7 +59,7 @@ fn a_vm_wakes_where_its_data_is_cached() -> Result<()> {
     );
     let wake = guest.wake(&[other])?;
     ensure!(
-        guest.node == warm && wake.fetched_bytes < FETCHED_BYTES_MAX,
+        guest.node == warm && wake.fetched_bytes < fetched_bytes_max(MEBIBYTES),
         "{wake:?}"
     );
     assert_eq!(guest.cluster.say(0, "web", "cat /data/note")?, "changed");

@@ -217,7 +217,7 @@ fn a_runner_stays_frozen_and_its_closure_is_pruned() -> Result<()> {
     run("nix", &["long"])
 }
 
-#[tier(standard)]
+#[tier(full, hosts)]
 #[requires(cluster, "nix", "patchelf", "umoci", "skopeo")]
 #[test]
 fn vms_and_functions_run_on_a_host_laid_out_like_nixos() -> Result<()> {
@@ -231,7 +231,7 @@ fn python_and_flake_vms_run_on_hosts_laid_out_like_nixos() -> Result<()> {
     run("nixos-like", &["long"])
 }
 
-#[tier(standard)]
+#[tier(full, hosts)]
 #[requires(cluster)]
 #[test]
 fn the_self_test_passes_and_leaves_nothing() -> Result<()> {
@@ -357,7 +357,7 @@ fn grpcurl_and_schemathesis_accept_the_apis() -> Result<()> {
     run("api-clients", &[])
 }
 
-#[tier(standard)]
+#[tier(full, workloads)]
 #[requires(cluster, "chromium", "target/playwright", "nix")]
 #[test]
 fn the_dashboard_works_in_chromium() -> Result<()> {

@@ -481,6 +481,7 @@ fn a_guest_that_wakes_where_it_fell_asleep_asks_for_none_of_it() {
     });
 }
 
+#[test_attributes::tier(full, simulation)]
 #[test]
 fn a_damaged_or_lost_boot_object_costs_requests_and_never_data() {
     for seed in 6..14 {

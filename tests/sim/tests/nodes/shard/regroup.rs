@@ -135,6 +135,7 @@ fn a_node_that_is_lost_or_fenced_at_any_step_leaves_one_instant() {
     }
 }
 
+#[test_attributes::tier(full, simulation)]
 #[test]
 fn an_outage_at_any_step_only_delays_the_client() {
     for step in 0..50 {

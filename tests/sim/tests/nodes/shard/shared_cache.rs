@@ -39,6 +39,7 @@ async fn scan(node: &Node, name: &str, mib: u64) -> u64 {
     node.get(name).await.io.miss_pages - before
 }
 
+#[test_attributes::tier(full, simulation)]
 #[test]
 fn no_neighbour_flushes_a_working_set() {
     (0..3).for_each(beside_a_neighbour);

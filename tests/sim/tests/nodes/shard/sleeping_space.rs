@@ -163,6 +163,7 @@ fn data_that_a_fork_holds_is_not_stored_a_second_time() {
     });
 }
 
+#[test_attributes::tier(full, simulation)]
 #[test]
 fn a_purge_at_any_step_succeeds_and_leaves_nothing() {
     for step in 0..12 {
@@ -176,6 +177,7 @@ fn a_purge_at_any_step_succeeds_and_leaves_nothing() {
     }
 }
 
+#[test_attributes::tier(full, simulation)]
 #[test]
 fn a_restore_or_a_new_group_at_any_step_succeeds() {
     for step in 0..24 {
