@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # One node of three runs hundreds of small VMs on a named network, through bursts of commands, a lost quorum and its own
-# loss. It prints the time of each step, and what the idle node uses.
+# loss. It prints the time of each step and of a single start, and what the idle node uses.
 # The argument is the number of VMs. CLIENTS sets how many commands run at once.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
@@ -41,6 +41,20 @@ report_idle_cpu() {
     done
 }
 
+# Prints the median time of five starts of one more VM.
+report_start() {
+    local began
+    blixard vm create probe --image halt --memory 32 --network dense &>/dev/null
+    for _ in {1..5}; do
+        blixard vm stop probe --now &>/dev/null
+        began=${EPOCHREALTIME/./}
+        blixard vm start probe &>/dev/null
+        echo $(((${EPOCHREALTIME/./} - began) / 1000))
+    done >starts
+    blixard vm delete probe --purge &>/dev/null
+    echo "a start beside $1 VMs: $(sort -n starts | sed -n 3p) ms"
+}
+
 fail_over() {
     power_off 1
     ask 2
@@ -54,10 +68,12 @@ blixard network create dense --subnet 10.50.0.0/20
 for node in n2 n3; do blixard cluster drain $node; done
 blixard vm create source --image halt --memory 32 --network dense
 blixard vm snapshot create source halted --with-memory
+report_start 1
 
 timed fork for_each_fork fork --snapshot halted --with-memory source
 runs "$COUNT" n1
 report_idle_cpu
+report_start "$COUNT"
 
 timed suspend for_each_fork suspend
 runs 1 n1
