@@ -18,7 +18,7 @@ setup() {
     add_script start <<'END'
 trap 'echo "stopped by USR1" >>/data/log; exit' USR1
 echo "$$ $(id -un) $COLOR $*" >>/data/log
-socat UDP-RECVFROM:5353,fork EXEC:'tr a-z A-Z' &
+socat -t 30 UDP-RECVFROM:5353,fork EXEC:'tr a-z A-Z' &
 nginx -e stderr -c /etc/nginx.conf &
 while sleep 1; do [ ! -e /tmp/crash ] || { rm /tmp/crash && echo 'out of luck' && exit 7; }; done
 END
@@ -33,6 +33,8 @@ create() { blixard vm create app --memory 160 -l app=app --disk data:1G:/data -p
 image() { blixard --json image list | jq -r '.[].name | select(contains("app-tar"))'; }
 as_root() { blixard exec app -u root -- sh -ec "$1"; }
 boot_id() { guest app 'cat /proc/sys/kernel/random/boot_id'; }
+# Ends at the first reply.
+send_datagram() { echo "$2" | socat -t 20 - "UDP:$1,readbytes=$((${#2} + 1))"; }
 size_gb() { guest app "df -Pm $1" | awk 'END { printf "%.0f", $2 / 1024 }'; }
 
 check_process() {
@@ -49,7 +51,7 @@ check_traffic() {
     for node in 1 2; do
         curl -s -m 60 -Z --parallel-immediate --parallel-max 200 -w '%{http_code}\n' "192.0.2.$node:8000/?[1-200]" 2>/dev/null |
             prints 200 grep -c 200
-        eventually prints HELLO socat -t 2 - "UDP:192.0.2.$node:5353" < <(echo hello)
+        eventually prints HELLO send_datagram "192.0.2.$node:5353" hello
     done
 }
 

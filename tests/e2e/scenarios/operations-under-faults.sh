@@ -32,7 +32,7 @@ check_same_name() {
         blixard vm snapshot create db "race-$round" || vm_status=$?
         wait $! || volume_status=$?
         # Both may be refused, but a success must last.
-        ((vm_status != 0 && volume_status != 0)) || eventually prints "race-$round" grep -x "race-$round" < <(sleep 3; snapshots volume db)
+        ((vm_status != 0 && volume_status != 0)) || { sleep 3 && snapshots volume db | grep -x "race-$round"; }
     done
 }
 
