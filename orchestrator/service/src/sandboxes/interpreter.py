@@ -1,47 +1,50 @@
 """The server behind `run_code` of the e2b-code-interpreter SDKs. Needs Python 3.9.
 
 It runs in the guest, and trusts its requests because the node authenticates them.
-Each context has a worker process. Workers start on first use, so that the sandboxes
-of one memory snapshot do not share a worker's random seed.
+Each context has a worker process: Bash, ipython_kernel.py, or plain_kernel.py if the
+image has no ipykernel. A worker's stdout and stderr are pipes that the server reads
+only while a cell runs. Results and errors arrive on the worker's channel.
 
-A worker reads cells from a socket. It replies with one JSON event per line, then `end`.
-Its stdout and stderr are pipes that the server reads only while a cell runs.
+IPython is slow to start, so the default context's worker starts before the server
+listens, and is part of the template's memory. Other workers start on first use.
+Nothing here limits how long a start or a cell may take.
 """
 
 from __future__ import annotations
 
-import ast
 import base64
 import codecs
-import inspect
-import io
 import json
-import linecache
 import os
 import re
 import select
 import shlex
 import signal
+import site
 import socket
 import socketserver
 import subprocess
 import sys
 import threading
 import time
-import traceback
-import types
 from collections.abc import Iterator
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler
-from typing import Any
+from importlib.util import find_spec
+from typing import Any, Protocol
+
+import plain_kernel
+from plain_kernel import event
 
 ADDRESS = ("127.0.0.1", 49999)
 CONTEXTS_MAX = 64  # Further contexts get status 429.
 REQUEST_BYTES_MAX = 16 << 20  # A larger request gets status 413.
 RESULT_BYTES_MAX = 32 << 20  # A larger result becomes an error of its cell.
-INTERRUPT_SECONDS_MAX = 5  # A worker that ignores SIGINT for longer is killed.
+# Seconds after a client disconnects, and the signal that its cell gets if it still runs.
+INTERRUPTS = ((0, signal.SIGINT), (10, signal.SIGINT), (30, signal.SIGKILL))
 LANGUAGES = ("python", "bash")
-FORMATS = "html markdown svg png jpeg pdf latex json javascript".split()
+# A process reads these variables only when it starts.
+STARTUP_VARIABLES = re.compile("(PYTHON|IPYTHON|LD_|LC_|MALLOC_).*|HOME|LANG|TZ|TMPDIR")
 
 # Cells are sourced, so that `return` in the trap ends only the cell.
 BASH_WORKER = r"""
@@ -131,13 +134,13 @@ class Handler(BaseHTTPRequestHandler):
         sandbox_env = parse_env(json.loads(header or "{}"))
         cell_env = parse_env(body.get("env_vars") or {})
         with context.lock:
+            worker, warning = context.prepare(sandbox_env)
             if select.select([self.connection], [], [], 0)[0]:
-                return  # The client disconnected while an earlier cell ran.
-            if not context.worker or context.worker.process.poll() is not None:
-                context.worker = Worker(context.info, sandbox_env)
-            worker = context.worker
+                return  # The client disconnected during an earlier cell or the start.
             worker.submit(code, sandbox_env, cell_env)
             self.start_response(200)
+            if warning:
+                self.send_chunk(output_event("stderr", warning) + b"\n")
             for line in worker.events(self.connection):
                 self.send_chunk(line + b"\n")
             self.send_chunk(b"")
@@ -169,9 +172,27 @@ class Context:
         self.lock = threading.Lock()
         self.worker: Worker | None = None
 
+    def prepare(self, env: dict[str, str]) -> tuple[Worker, str]:
+        """Returns a running worker, and a warning if the last one died between cells."""
+        warning = ""
+        if worker := self.worker:
+            if worker.process.poll() is not None:
+                warning = "" if worker.is_exit_known else worker.describe_exit() + "\n"
+            elif not worker.must_restart_for(env):
+                return worker, ""
+            worker.close()
+            self.worker = None
+        self.worker = start_worker(self.info["language"], self.info["cwd"], env)
+        return self.worker, warning
+
     def stop(self) -> None:
+        # The kill ends a running cell, which holds the lock.
         if worker := self.worker:
             worker.kill()
+        with self.lock:
+            if worker and worker is self.worker:
+                worker.close()
+                self.worker = None
 
 
 CONTEXTS = {name: Context(name, name, os.getcwd()) for name in LANGUAGES}
@@ -190,39 +211,74 @@ def parse_env(variables: Any) -> dict[str, str]:
     return dict(variables)
 
 
-def event(kind: str, **fields: object) -> bytes:
-    return json.dumps({"type": kind, **fields}, default=str).encode()
+def start_worker(language: str, cwd: str, env: dict[str, str]) -> Worker:
+    if language == "bash":
+        return Worker(BashChannel(), cwd, env)
+    # Python searches the directory of `pip install --user` only if it exists at startup.
+    with suppress(OSError):
+        os.makedirs(site.getusersitepackages(), exist_ok=True)
+    if find_spec("ipykernel"):
+        try:
+            import ipython_kernel
+
+            return Worker(ipython_kernel.Channel(), cwd, env)
+        except Exception as error:
+            print(f"IPython did not start, so magics are off: {error}", file=sys.stderr)
+    return Worker(PlainChannel(), cwd, env)
+
+
+class Channel(Protocol):
+    """Carries cells to a worker, and their events back."""
+
+    command: list[str]
+    stdin: int
+
+    def connect(self, process: subprocess.Popen[bytes]) -> None:
+        """Returns once the worker accepts cells."""
+
+    def submit(self, code: str, lasting: dict[str, str], own: dict[str, str]) -> None:
+        """Starts a cell. The `own` variables apply only to this cell."""
+
+    def receive(self) -> list[bytes]:
+        """Returns the available events, without waiting. A cell's last one is `end`."""
+
+    def fileno(self) -> int: ...
+
+    def close(self) -> None: ...
 
 
 class Worker:
     """The server's end of a worker process."""
 
-    def __init__(self, info: dict[str, str], env: dict[str, str]) -> None:
-        self.is_bash, self.env, self.cells = info["language"] == "bash", env, 0
-        self.channel, remote = socket.socketpair()
-        python = [sys.executable, __file__, "worker"]
-        with remote:
-            self.process = subprocess.Popen(
-                ["bash", "--norc", "-c", BASH_WORKER] if self.is_bash else python,
-                stdin=remote.fileno(),
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                cwd=info["cwd"],
-                env={**os.environ, **env},
-                start_new_session=True,
-            )
+    def __init__(self, channel: Channel, cwd: str, env: dict[str, str]) -> None:
+        self.channel, self.env, self.cells = channel, env, 0
+        self.is_exit_known = self.is_killed = False
+        self.process = subprocess.Popen(
+            channel.command,
+            stdin=channel.stdin,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            cwd=cwd,
+            env={**os.environ, **env},
+            start_new_session=True,
+        )
+        try:
+            channel.connect(self.process)
+        except Exception:
+            self.close()
+            raise
+
+    def must_restart_for(self, env: dict[str, str]) -> bool:
+        """The template's worker started without the sandbox's variables."""
+        changed = dict(env.items() - self.env.items())
+        return not self.cells and any(map(STARTUP_VARIABLES.fullmatch, changed))
 
     def submit(self, code: str, env: dict[str, str], cell_env: dict[str, str]) -> None:
         # A sandbox that was created from a snapshot may have new variables.
         changed = dict(env.items() - self.env.items())
         self.env = env
         self.cells += 1
-        if self.is_bash:
-            cell = f"export PWD {assignments(changed)}; {assignments(cell_env)} "
-            cell += f". /dev/fd/9 9<<<{shlex.quote(code)}\0"
-        else:
-            cell = json.dumps([code, changed, cell_env]) + "\n"
-        self.channel.sendall(cell.encode())
+        self.channel.submit(code, changed, cell_env)
 
     def events(self, client: socket.socket) -> Iterator[bytes]:
         """Yields the events of a cell, and interrupts it if the client disconnects."""
@@ -230,41 +286,88 @@ class Worker:
         pipes = {self.process.stdout: "stdout", self.process.stderr: "stderr"}
         decoders = {it: codecs.getincrementaldecoder("utf8")("replace") for it in pipes}
         watched: list[Any] = [client, self.channel, *pipes]
-        pending, deadline = bytearray(), float("inf")
+        signals: list[tuple[float, int]] = []
         while True:
             # EOF is not enough: a child of the worker may keep the channel open.
             status = self.process.poll()
-            ready = select.select(watched, [], [], 0.5)[0]
-            if client in ready:
+            if client in select.select(watched, [], [], 0.5)[0]:
                 watched.remove(client)
-                deadline = time.monotonic() + INTERRUPT_SECONDS_MAX
-                self.send_signal(signal.SIGINT)
-            if time.monotonic() > deadline:
-                self.kill()
-            data = read(self.channel, watched)
+                signals = [(time.monotonic() + wait, it) for wait, it in INTERRUPTS]
+            if signals and time.monotonic() >= signals[0][0]:
+                self.send_signal(signals.pop(0)[1])
+            lines = self.channel.receive()
             # After the channel, so that all output that preceded `end` is included.
             for pipe, name in pipes.items():
                 if text := decoders[pipe].decode(read(pipe, watched)):
-                    yield event(name, text=text, timestamp=time.time_ns())
-            pending += data
-            if b"\n" in data:
-                *lines, pending = pending.split(b"\n")
-                yield from (bytes(it) for it in lines if it.startswith(b"{"))
-                if b"end" in lines:
-                    return
-            if status is not None:
-                value = f"the context exited with status {status} and lost its state"
-                yield event("error", name="ContextExited", value=value, traceback="")
+                    yield output_event(name, text)
+            yield from (limit_size(it) for it in lines if it.startswith(b"{"))
+            if b"end" in lines:
                 return
+            if status is not None:
+                self.is_exit_known = client in watched
+                yield error_event("ContextExited", self.describe_exit())
+                return
+
+    def describe_exit(self) -> str:
+        status = self.process.returncode
+        cause = f"exited with status {status}"
+        if self.is_killed:
+            cause = "was stopped, on request or because a cell ignored its interrupt,"
+        elif status == -signal.SIGKILL:
+            cause = "was killed, probably because the sandbox ran out of memory,"
+        return f"the context {cause} and lost its state; it restarts empty"
 
     def send_signal(self, number: int) -> None:
         if self.process.returncode is None:
+            self.is_killed |= number == signal.SIGKILL
             with suppress(OSError):
                 os.killpg(self.process.pid, number)
 
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
         self.process.wait()
+
+    def close(self) -> None:
+        self.kill()
+        self.channel.close()
+
+
+class PlainChannel:
+    """A socket that is the worker's stdin. The worker writes one event per line."""
+
+    command = [sys.executable, plain_kernel.__file__]
+
+    def __init__(self) -> None:
+        self.socket, self.remote = socket.socketpair()
+        self.stdin, self.pending = self.remote.fileno(), bytearray()
+
+    def connect(self, process: subprocess.Popen[bytes]) -> None:
+        self.remote.close()
+
+    def submit(self, code: str, lasting: dict[str, str], own: dict[str, str]) -> None:
+        self.socket.sendall(json.dumps([code, lasting, own]).encode() + b"\n")
+
+    def receive(self) -> list[bytes]:
+        data = read(self.socket, [self.socket])
+        self.pending += data
+        if b"\n" not in data:
+            return []
+        *lines, self.pending = self.pending.split(b"\n")
+        return [bytes(it) for it in lines]
+
+    def fileno(self) -> int:
+        return self.socket.fileno()
+
+    def close(self) -> None:
+        self.socket.close()
+
+
+class BashChannel(PlainChannel):
+    command = ["bash", "--norc", "-c", BASH_WORKER]
+
+    def submit(self, code: str, lasting: dict[str, str], own: dict[str, str]) -> None:
+        cell = f"export PWD {assignments(lasting)}; {assignments(own)} "
+        self.socket.sendall(f"{cell}. /dev/fd/9 9<<<{shlex.quote(code)}\0".encode())
 
 
 def assignments(env: dict[str, str]) -> str:
@@ -281,147 +384,32 @@ def read(source: Any, watched: list[Any]) -> bytes:
     return b""
 
 
-class Kernel:
-    """Runs Python cells in a worker process."""
-
-    def __init__(self) -> None:
-        self.channel = socket.socket(fileno=os.dup(0))
-        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        self.lock = threading.Lock()
-        self.loop: Any = None
-        # pickle and multiprocessing look for the cells' definitions in `__main__`.
-        sys.modules["__main__"] = types.ModuleType("__main__")
-        self.names = vars(sys.modules["__main__"])
-        self.names.update(display=self.display, _shell=subprocess.call)
-        sys.path[0], sys.argv = "", [""]
-        sys.meta_path.insert(0, self)
-        for stream in sys.stdout, sys.stderr:
-            assert isinstance(stream, io.TextIOWrapper)
-            stream.reconfigure(encoding="utf8", errors="replace", line_buffering=True)
-
-    def serve(self) -> None:
-        for number, line in enumerate(self.channel.makefile("rb"), 1):
-            code, changed, cell_env = json.loads(line)
-            os.environ.update(changed)
-            shadowed = {it: os.environ[it] for it in cell_env if it in os.environ}
-            os.environ.update(cell_env)
-            try:
-                signal.signal(signal.SIGINT, signal.default_int_handler)
-                self.run(code, f"<cell {number}>")
-                signal.signal(signal.SIGINT, signal.SIG_IGN)
-            except BaseException as error:
-                signal.signal(signal.SIGINT, signal.SIG_IGN)
-                self.report(error)
-            for name in cell_env:
-                os.environ.pop(name, None)
-            os.environ.update(shadowed)
-            self.send(b"end")
-
-    def run(self, code: str, name: str) -> None:
-        linecache.cache[name] = (len(code), None, code.splitlines(True), name)
-        tree = parse_cell(code, name)
-        result: ast.expr = ast.Constant(None, lineno=1, col_offset=0)
-        if tree.body and isinstance(last := tree.body[-1], ast.Expr):
-            result = last.value
-            tree.body.pop()
-        flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
-        self.evaluate(compile(tree, name, "exec", flags, dont_inherit=True))
-        expression = ast.Expression(result)
-        value = self.evaluate(
-            compile(expression, name, "eval", flags, dont_inherit=True)
-        )
-        if value is not None and not code.rstrip().endswith(";"):
-            self.names["_"] = value
-            self.display(value, is_main=True)
-        self.show_figures()
-
-    def evaluate(self, code: types.CodeType) -> object:
-        value = eval(code, self.names)
-        if not code.co_flags & inspect.CO_COROUTINE:
-            return value
-        import asyncio  # Slow to import, and few cells need it.
-
-        self.loop = self.loop or asyncio.new_event_loop()
-        task = self.loop.create_task(value)
-        try:
-            return self.loop.run_until_complete(task)
-        finally:
-            task.cancel()
-
-    def display(self, *values: Any, is_main: bool = False) -> None:
-        for value in values:
-            line = event("result", is_main_result=is_main, **representations(value))
-            if len(line) > RESULT_BYTES_MAX:
-                raise ValueError(f"the result exceeds {RESULT_BYTES_MAX} bytes")
-            self.send(line)
-
-    def show_figures(self, **_: object) -> None:
-        if pyplot := sys.modules.get("matplotlib.pyplot"):
-            figures = [pyplot.figure(it) for it in pyplot.get_fignums()]
-            pyplot.close("all")
-            self.display(*figures)
-
-    def find_spec(self, name: str, *_: object) -> None:
-        """An import hook that makes `pyplot.show` display the open figures."""
-        if name == "matplotlib.pyplot":
-            agg = __import__("matplotlib.backends.backend_agg").backends.backend_agg
-            backend = sys.modules["blixard_inline"] = types.ModuleType("blixard_inline")
-            vars(backend).update(FigureCanvas=agg.FigureCanvas, show=self.show_figures)
-            sys.modules["matplotlib"].rcParams["backend"] = "module://blixard_inline"
-
-    def report(self, error: BaseException) -> None:
-        kind, frames = type(error), error.__traceback__
-        while frames and frames.tb_frame.f_globals is not self.names:
-            frames = frames.tb_next
-        text = "".join(traceback.format_exception(kind, error, frames))
-        self.send(event("error", name=kind.__name__, value=str(error), traceback=text))
-
-    def send(self, line: bytes) -> None:
-        with suppress(Exception):  # A cell may have closed or replaced the streams.
-            sys.stdout.flush()
-            sys.stderr.flush()
-        with self.lock:
-            # The first newline ends an event that SIGINT cut short.
-            self.channel.sendall(b"\n%b\n" % line)
+def limit_size(line: bytes) -> bytes:
+    if len(line) <= RESULT_BYTES_MAX:
+        return line
+    return error_event("ValueError", f"the result exceeds {RESULT_BYTES_MAX} bytes")
 
 
-def parse_cell(code: str, name: str) -> ast.Module:
-    """Rewrites `!command` only where it is a syntax error, and so never in a string."""
-    lines = dict(enumerate(code.split("\n"), 1))
-    while True:
-        try:
-            return ast.parse("\n".join(lines.values()), name)
-        except SyntaxError as error:
-            number = error.lineno or 0
-            if not (found := re.match(r"(\s*)!(.*)", lines.get(number, ""))):
-                raise
-            command = ["bash", "-c", found[2].strip()]
-            lines[number] = f"{found[1]}_exit_code = _shell({command!r})"
+def output_event(stream: str, text: str) -> bytes:
+    return event(stream, text=text, timestamp=time.time_ns())
 
 
-def representations(value: Any) -> dict[str, object]:
-    found: dict[str, object] = {"text": value if type(value) is str else repr(value)}
-    if isinstance(value, (dict, list)):
-        with suppress(TypeError, ValueError):
-            found["json"] = json.loads(json.dumps(value, allow_nan=False))
-    for name in FORMATS:
-        if hasattr(type(value), f"_repr_{name}_"):
-            data = getattr(value, f"_repr_{name}_")()
-            found[name] = data[0] if isinstance(data, tuple) else data
-    if hasattr(type(value), "savefig"):
-        value.savefig(image := io.BytesIO(), format="png", bbox_inches="tight")
-        found["png"] = image.getvalue()
-    return {
-        name: base64.b64encode(data).decode() if isinstance(data, bytes) else data
-        for name, data in found.items()
-        if data is not None
-    }
+def error_event(name: str, value: str) -> bytes:
+    return event("error", name=name, value=value, traceback="")
+
+
+def main() -> None:
+    # bash cannot trap a signal that its parent ignores.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    # pip installs a user's scripts here, and no login shell has added it.
+    scripts = os.path.join(site.getuserbase(), "bin")
+    os.environ["PATH"] = os.pathsep.join([scripts, *os.get_exec_path()])
+    # The plain kernel must start in the sandbox, because it does not reseed `random`.
+    default = CONTEXTS["python"]
+    if find_spec("ipykernel") and type(default.prepare({})[0].channel) is PlainChannel:
+        default.stop()
+    Server(ADDRESS, Handler).serve_forever()
 
 
 if __name__ == "__main__":
-    # bash cannot trap a signal that its parent ignores.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    if sys.argv[1:] == ["worker"]:
-        Kernel().serve()
-    else:
-        Server(ADDRESS, Handler).serve_forever()
+    main()
