@@ -10,7 +10,15 @@ from functools import partial
 
 import e2b
 import e2b_code_interpreter
-from sandboxes import LIFETIME, bash_cells, contexts, equal, get, python_cells
+from sandboxes import (
+    LIFETIME,
+    bash_cells,
+    contexts,
+    equal,
+    eventually,
+    get,
+    python_cells,
+)
 
 # The guests are emulated, and the first create of a template builds it.
 SECONDS_MAX = 900
@@ -147,6 +155,25 @@ def random_numbers():
         with e2b_code_interpreter.Sandbox.create(**OPTIONS) as box:
             numbers += printed(box, code).split()
     assert len(set(numbers)) == 4, numbers
+
+
+def verbose_child(box):
+    # A call through PyDLL keeps the GIL, so no thread of the kernel can read the pipe.
+    code = "import ctypes; ctypes.PyDLL(None).write(2, b'x' * 200_000, 200_000);"
+    equal(len("".join(cell(box, code).logs.stderr)), 200_000)
+    # Like a server that logs its requests, this child writes while no cell runs.
+    box.commands.run("mkfifo go")
+    script = "read line <go; seq 50000; touch done"
+    cell(box, f"import subprocess; child = subprocess.Popen({script!r}, shell=True)")
+    output(box, "echo >go")
+    eventually(lambda: box.files.exists("done"))
+
+
+def home_volume():
+    mounts = {"/home/user": e2b.Volume.create("home")}
+    with e2b_code_interpreter.Sandbox.create(volume_mounts=mounts, **OPTIONS) as box:
+        cell(box, "import pathlib; pathlib.Path('note').write_text('kept')")
+        equal(box.files.read("/home/user/note"), "kept")
 
 
 if __name__ == "__main__":

@@ -49,6 +49,10 @@ check_notebook() { sdk run_notebook notebook; }
 check_results() { sdk run_notebook results; }
 check_cells() { sdk run_notebook cells; }
 check_random() { sdk random_numbers; }
+# ipython/ipykernel#847: a C library or a child process with much output filled a pipe that nothing read, and hung.
+check_verbose_child() { sdk run_notebook verbose_child; }
+# The kernel has started before the volume is mounted on its working directory.
+check_home_volume() { sdk home_volume; }
 
 setup
-run_steps commands packages vite notebook results cells random
+run_steps commands packages vite notebook results cells random verbose_child home_volume
