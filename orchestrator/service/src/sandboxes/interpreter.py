@@ -2,8 +2,8 @@
 
 It runs in the guest, and trusts its requests because the node authenticates them.
 Each context has a worker process: Bash, ipython_kernel.py, or plain_kernel.py if the
-image has no ipykernel. A worker's stdout and stderr are pipes that the server reads
-only while a cell runs. Results and errors arrive on the worker's channel.
+image has no ipykernel. A worker's stdout and stderr are pipes, which a running cell's
+request reads, and otherwise its `Backlog`. Results and errors arrive on its channel.
 
 IPython is slow to start, so the default context's worker starts before the server
 listens, and is part of the template's memory. Other workers start on first use.
@@ -40,6 +40,7 @@ ADDRESS = ("127.0.0.1", 49999)
 CONTEXTS_MAX = 64  # Further contexts get status 429.
 REQUEST_BYTES_MAX = 16 << 20  # A larger request gets status 413.
 RESULT_BYTES_MAX = 32 << 20  # A larger result becomes an error of its cell.
+BACKLOG_BYTES_MAX = 64 << 10  # Per pipe, between cells. Older output is dropped.
 # Seconds after a client disconnects, and the signal that its cell gets if it still runs.
 INTERRUPTS = ((0, signal.SIGINT), (10, signal.SIGINT), (30, signal.SIGKILL))
 LANGUAGES = ("python", "bash")
@@ -137,12 +138,14 @@ class Handler(BaseHTTPRequestHandler):
             worker, warning = context.prepare(sandbox_env)
             if select.select([self.connection], [], [], 0)[0]:
                 return  # The client disconnected during an earlier cell or the start.
-            worker.submit(code, sandbox_env, cell_env)
-            self.start_response(200)
-            if warning:
-                self.send_chunk(output_event("stderr", warning) + b"\n")
-            for line in worker.events(self.connection):
-                self.send_chunk(line + b"\n")
+            # Before the submit, or the backlog could drop the cell's own output.
+            with worker.backlog.lock:
+                worker.submit(code, sandbox_env, cell_env)
+                self.start_response(200)
+                if warning:
+                    self.send_chunk(output_event("stderr", warning) + b"\n")
+                for line in worker.events(self.connection):
+                    self.send_chunk(line + b"\n")
             self.send_chunk(b"")
 
     def reply(self, status: int, body: object) -> None:
@@ -264,6 +267,7 @@ class Worker:
         )
         try:
             channel.connect(self.process)
+            self.backlog = Backlog([self.process.stdout, self.process.stderr])
         except Exception:
             self.close()
             raise
@@ -287,6 +291,9 @@ class Worker:
         decoders = {it: codecs.getincrementaldecoder("utf8")("replace") for it in pipes}
         watched: list[Any] = [client, self.channel, *pipes]
         signals: list[tuple[float, int]] = []
+        for pipe, name in pipes.items():
+            if text := decoders[pipe].decode(self.backlog.take(pipe)):
+                yield output_event(name, text)
         while True:
             # EOF is not enough: a child of the worker may keep the channel open.
             status = self.process.poll()
@@ -330,6 +337,32 @@ class Worker:
     def close(self) -> None:
         self.kill()
         self.channel.close()
+
+
+class Backlog:
+    """Reads a worker's pipes between cells, so that a server that a cell started never
+    blocks on its output. The next cell gets the end of that output.
+
+    A cell holds `lock` while it reads the pipes itself. The thread ends when the worker
+    and all its children have closed them.
+    """
+
+    def __init__(self, pipes: list[Any]) -> None:
+        self.lock = threading.Lock()
+        self.unread: dict[Any, bytes] = {}
+        threading.Thread(target=self.drain, args=[pipes], daemon=True).start()
+
+    def drain(self, pipes: list[Any]) -> None:
+        while pipes:
+            for pipe in select.select(pipes, [], [])[0]:
+                # A cell may have emptied the pipe meanwhile, so this must not wait for data.
+                with self.lock:
+                    data = self.take(pipe) + read(pipe, pipes)
+                    self.unread[pipe] = data[-BACKLOG_BYTES_MAX:]
+
+    def take(self, pipe: Any) -> bytes:
+        """The caller holds `lock`."""
+        return self.unread.pop(pipe, b"")
 
 
 class PlainChannel:
