@@ -124,6 +124,21 @@ pub struct Diagnosis {
     pub advice: Option<String>,
 }
 
+/// Where the time of a start went.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StartTrace {
+    /// Of the VM or function.
+    pub name: String,
+    pub node: String,
+    /// `boot`, `resume`, `fork`, `sandbox` or `function`.
+    pub kind: String,
+    pub ended_ms: u64,
+    /// Milliseconds for each of `raft`, `store`, `hypervisor`, `paging` and `guest`.
+    pub phases_ms: BTreeMap<String, f64>,
+}
+
 /// How much of a VM's data each node has cached.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct VmWarmth {

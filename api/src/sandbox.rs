@@ -11,7 +11,11 @@ use crate::model::Name;
 /// The built-in image with bash, Python and the account `user`.
 pub const IMAGE: &str = "sandbox";
 
-/// The listener for the E2B SDKs.
+/// The default of [`SandboxConfig::spares`], also for a node without a listener.
+pub const SPARES: u8 = 2;
+const SPARES_MAX: u8 = 32;
+
+/// The listener for the E2B SDKs, and the settings of its sandboxes.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -22,6 +26,41 @@ pub struct SandboxConfig {
     /// PEM. Without a certificate and key, the listener serves plain HTTP.
     pub certificate_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
+    /// Sandboxes that this node prepares in advance, for each template that it has used lately.
+    #[serde(default = "default_spares")]
+    pub spares: u8,
+    /// The Debian or Ubuntu image that the built-in templates start from: an image of the cluster, or an OCI reference.
+    pub base_image: Option<String>,
+    /// The URLs that the built-in templates install packages from.
+    pub apt_mirror: Option<String>,
+    pub pip_index: Option<String>,
+    pub npm_registry: Option<String>,
+    /// Private ranges that builds and sandboxes may reach, such as those of the mirrors.
+    #[serde(default)]
+    pub allow: Vec<crate::egress::Destination>,
+    /// The size of a volume that the SDKs create.
+    #[serde(default = "default_volume_gb")]
+    pub volume_gb: u32,
+}
+
+/// Builds a built-in template, unless it exists.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct PrepareTemplate {
+    pub name: String,
+    /// Pulls its image and runs its steps again. Existing sandboxes stay as they are.
+    pub rebuild: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct PreparedTemplate {
+    /// The template that sandboxes get.
+    pub name: String,
+    /// Why that is not the usual one.
+    pub warning: Option<String>,
 }
 
 /// Builds a template. In an upload, an archive follows for each [`Step::Copy`], like the parts of an image.
@@ -47,6 +86,22 @@ pub struct Recipe {
     pub allow: Vec<crate::egress::Destination>,
     /// Also stores the disk as the next version of this image.
     pub image: Option<Name>,
+    /// Built first, in order, for [`Step::CopyFrom`]. Their archives precede those of `steps`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stages: Vec<Stage>,
+    /// The stage of a Dockerfile to build, instead of its last. Only the client uses it.
+    #[serde(skip)]
+    pub target: Option<String>,
+}
+
+/// An earlier stage of a build, of which only the copied files are kept.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct Stage {
+    /// An image of the cluster.
+    pub from: String,
+    pub steps: Vec<Step>,
 }
 
 /// As in a Dockerfile. Values and paths may refer to variables; see [`expand`].
@@ -64,6 +119,14 @@ pub enum Step {
         source: String,
         target: String,
         owner: String,
+        mode: String,
+    },
+    /// `source` is a path or pattern in an earlier stage. Without an `owner`, the files keep theirs.
+    CopyFrom {
+        stage: usize,
+        source: String,
+        target: String,
+        owner: Option<String>,
         mode: String,
     },
     Env(BTreeMap<String, String>),
@@ -84,7 +147,22 @@ impl SandboxConfig {
         )
     }
 
+    /// The variables with which the built-in templates are built.
+    pub fn mirrors(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        [
+            ("APT_MIRROR", &self.apt_mirror),
+            ("PIP_INDEX_URL", &self.pip_index),
+            ("NPM_REGISTRY", &self.npm_registry),
+        ]
+        .into_iter()
+        .filter_map(|(name, url)| Some((name, url.as_deref()?)))
+    }
+
     pub(crate) fn check(&self) -> Result<(), &'static str> {
+        let is_url = |it: &str| {
+            (it.starts_with("http://") || it.starts_with("https://"))
+                && it.chars().all(|it| it.is_ascii_graphic())
+        };
         let is_host = |it: &String| {
             it.starts_with(char::is_alphanumeric)
                 && it
@@ -95,10 +173,32 @@ impl SandboxConfig {
             Err("[api.sandboxes] needs both `certificate_file` and `key_file`, or neither")
         } else if !self.domain.iter().all(is_host) {
             Err("write `api.sandboxes.domain` as sandboxes.example.com, without a scheme or `*.`")
+        } else if self.spares > SPARES_MAX {
+            Err("`api.sandboxes.spares` must be at most 32")
+        } else if self.volume_gb == 0 {
+            Err("`api.sandboxes.volume_gb` must be at least 1")
+        } else if !self.mirrors().all(|it| is_url(it.1)) {
+            Err(
+                "write `api.sandboxes.apt_mirror`, `pip_index` and `npm_registry` as http:// or https:// URLs",
+            )
+        } else if !self
+            .allow
+            .iter()
+            .all(|it| matches!(it, crate::egress::Destination::Range(_)))
+        {
+            Err("`api.sandboxes.allow` takes IPv4 addresses and ranges, such as 10.0.0.5/32")
         } else {
             Ok(())
         }
     }
+}
+
+fn default_spares() -> u8 {
+    SPARES
+}
+
+fn default_volume_gb() -> u32 {
+    10
 }
 
 /// Replaces `$NAME`, `${NAME}`, `${NAME:-DEFAULT}` and `${NAME:+VALUE}`. `\$` is a dollar sign.

@@ -8,6 +8,10 @@ use crate::{ServeError, Source};
 
 /// Bytes per request, enough to amortize the round trip.
 const PIECE_BYTES: u32 = 1 << 20;
+/// Prefetch requests in flight on one connection.
+const PREFETCHES_MAX: usize = 64;
+/// A stream fetches this much at once, because the server's read-ahead starts small.
+const HEAD_BYTES: u64 = 32 << 20;
 /// The last write is padded with zeros to a multiple of this.
 const SECTOR_BYTES: usize = 4096;
 
@@ -37,6 +41,16 @@ pub fn write(to: &Source, mut from: impl Read) -> Result<u64, ServeError> {
 /// Copies `bytes` bytes from the export. Returns `Ok` early if `into` stops accepting data.
 pub fn read(from: &Source, bytes: u64, mut into: impl Write) -> Result<(), ServeError> {
     let mut line = Line::open(from)?;
+    if bytes > u64::from(PIECE_BYTES) {
+        let head = (0..bytes.min(HEAD_BYTES)).step_by(PIECE_BYTES as usize);
+        let head = head.map(|at| {
+            (
+                at,
+                u32::try_from(bytes - at).map_or(PIECE_BYTES, |left| left.min(PIECE_BYTES)),
+            )
+        });
+        line.prefetch_all(head).map_err(failed(from))?;
+    }
     let mut at = 0;
     while at < bytes {
         let len = u32::try_from(bytes - at).map_or(PIECE_BYTES, |left| left.min(PIECE_BYTES));
@@ -89,9 +103,14 @@ impl Reader {
     pub fn prefetch(&mut self, at: u64, len: u32) -> io::Result<()> {
         self.0.ask(Command::Cache, (at, len), &[]).map(drop)
     }
+
+    /// Like [`Self::prefetch`], for many `(offset, length)` ranges at once. One that fails is skipped.
+    pub fn prefetch_all(&mut self, ranges: impl IntoIterator<Item = (u64, u32)>) -> io::Result<()> {
+        self.0.prefetch_all(ranges)
+    }
 }
 
-/// An NBD connection with one request at a time.
+/// An NBD connection whose calls each wait for their responses.
 #[derive(Debug)]
 struct Line {
     stream: BufReader<UnixStream>,
@@ -115,6 +134,27 @@ impl Line {
             answer: Vec::new(),
             size_bytes,
         })
+    }
+
+    fn prefetch_all(&mut self, ranges: impl IntoIterator<Item = (u64, u32)>) -> io::Result<()> {
+        let mut in_flight = 0;
+        for (at, len) in ranges {
+            if in_flight == PREFETCHES_MAX {
+                wire::reply(&mut self.stream)?;
+                in_flight -= 1;
+            }
+            let request = Request {
+                command: Command::Cache,
+                at,
+                len,
+                is_durable: false,
+            };
+            self.stream
+                .get_mut()
+                .write_all(&wire::header(request, at))?;
+            in_flight += 1;
+        }
+        (0..in_flight).try_for_each(|_| wire::reply(&mut self.stream).map(drop))
     }
 
     fn ask(&mut self, command: Command, (at, len): (u64, u32), data: &[u8]) -> io::Result<&[u8]> {

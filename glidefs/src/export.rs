@@ -140,6 +140,8 @@ pub struct Export<W: World> {
     successor: OnceCell<Rc<Self>>,
     /// The content when this node lost the right to write.
     ended_as: Cell<Option<Content>>,
+    /// When a promote with a generation last confirmed that this node owns the volume.
+    pub(crate) placed_at: Cell<Option<world::Instant>>,
 }
 
 /// The arguments of [`Export::new`].
@@ -212,6 +214,7 @@ impl<W: World> Export<W> {
             is_to_be_tidied: Cell::new(false),
             successor: OnceCell::new(),
             ended_as: Cell::new(None),
+            placed_at: Cell::new(None),
         })
     }
 

@@ -4,6 +4,7 @@
 //! JSON, or raw bytes where stated. A failed call writes its message to stderr, and exits with one of the codes below.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
@@ -72,6 +73,38 @@ pub enum Call {
     Unwatch(u64),
     /// Returns a [`Usage`] for every 5 s of the last hour, from the first such call on.
     Usage,
+    /// Renames a fork. The interface is that of a named network.
+    SetIdentity {
+        hostname: String,
+        interface: Option<Interface>,
+    },
+    /// Divides the RAM into ranges of `range_bytes`. Returns the numbers of up to `count` that the guest is likely to need soon,
+    /// the likeliest first.
+    HotMemory {
+        ram_bytes: u64,
+        range_bytes: u64,
+        count: usize,
+    },
+    /// Returns a [`LogEntry`] for each of the latest starts and exits of jobs.
+    Log,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Interface {
+    pub mac: [u8; 6],
+    pub address: Ipv4Addr,
+    pub netmask: Ipv4Addr,
+    pub gateway: Ipv4Addr,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LogEntry {
+    pub unix_ms: u64,
+    pub pid: u32,
+    pub is_error: bool,
+    pub message: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,6 +176,17 @@ impl Call {
         Request::Exec {
             process,
             terminal: None,
+        }
+    }
+}
+
+impl Interface {
+    pub fn new(mac: [u8; 6], address: Ipv4Addr, netmask: Ipv4Addr, gateway: Ipv4Addr) -> Self {
+        Self {
+            mac,
+            address,
+            netmask,
+            gateway,
         }
     }
 }

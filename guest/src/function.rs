@@ -97,10 +97,7 @@ fn spawn(mut command: Command) -> io::Result<Child> {
 
 fn report_exit(child: &mut Child, session: &Session) -> io::Result<()> {
     let status = child.wait()?.to_string();
-    let was_killed = fs::read_to_string("/proc/vmstat")?.lines().any(|it| {
-        it.strip_prefix("oom_kill ")
-            .is_some_and(|count| count != "0")
-    });
+    let was_killed = crate::kernel::oom_kills() > 0;
     session.send(Message::Response(if was_killed {
         Outcome::OutOfMemory
     } else {

@@ -5,6 +5,8 @@
     reason = "these ioctls and `pre_exec` have no safe wrapper"
 )]
 
+pub(crate) mod network;
+
 use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
@@ -256,4 +258,13 @@ pub(crate) fn allow_many_files() {
         },
     )
     .ok();
+}
+
+/// How many processes the OOM killer has ended since the boot.
+pub(crate) fn oom_kills() -> u64 {
+    let counters = std::fs::read_to_string("/proc/vmstat").unwrap_or_default();
+    counters
+        .lines()
+        .find_map(|it| it.strip_prefix("oom_kill ")?.parse().ok())
+        .unwrap_or(0)
 }

@@ -2,6 +2,9 @@
 
 mod backlog;
 mod files;
+mod hot_memory;
+mod identity;
+mod job_log;
 mod jobs;
 mod usage;
 mod watches;
@@ -103,6 +106,16 @@ fn dispatch(call: Call, process: Process, input: Input, output: &mut impl Write)
         Call::Events(id) => reply(output, watches::events(id)?),
         Call::Unwatch(id) => watches::remove(id),
         Call::Usage => reply(output, usage::history()?),
+        Call::SetIdentity {
+            hostname,
+            interface,
+        } => identity::set(&hostname, interface),
+        Call::HotMemory {
+            ram_bytes,
+            range_bytes,
+            count,
+        } => reply(output, hot_memory::find(ram_bytes, range_bytes, count)?),
+        Call::Log => reply(output, job_log::entries()),
         _ => Err(ErrorKind::Unsupported.into()),
     }
 }

@@ -47,7 +47,7 @@ use orchestrator_vmm::drivers::NodeFencing;
 use orchestrator_vmm::qemu;
 use orchestrator_vmm::qemu::{Accelerator, Qemu};
 use orchestrator_vmm::vfio::PciDevices;
-use orchestrator_vmm::{Fencing as _, Hypervisor as _};
+use orchestrator_vmm::{Fencing as _, Hypervisor as _, Status, VmInstance};
 
 /// Lower bound of the default memory reserve for everything other than VMs.
 const RESERVE_MB_MIN: u64 = 512;
@@ -129,11 +129,7 @@ pub(crate) async fn run_on_host(
     };
     let window = maintenance_window(&config, &node).await;
     node.functions.runner.shut_down().await;
-    if config.is_temporary {
-        for vm in node.hypervisor.list().await.unwrap_or_default() {
-            node.hypervisor.end(&vm).await.ok();
-        }
-    }
+    end_dependent_instances(&config, &node).await;
     retire_glidefs(&config, &folders, own.as_mut()).await;
     drop(stop_renewing);
     match (renewing.await, window) {
@@ -149,6 +145,22 @@ pub(crate) async fn run_on_host(
     match ended {
         Some(why) => Err(NodeError::Cluster(OpenError::Raft(why))),
         None => Ok(()),
+    }
+}
+
+/// Kills the instances that must not outlive the daemon: spares, and every VM of a temporary node.
+async fn end_dependent_instances(config: &Config, node: &Node) {
+    let spares = node
+        .cluster
+        .known()
+        .look(|state| Vec::from_iter(state.spares_on(node.cluster.me).map(|it| it.1)));
+    if config.is_temporary || !spares.is_empty() {
+        let all = node.hypervisor.list().await.unwrap_or_default();
+        let is_spare =
+            |it: &VmInstance| it.status == Status::Incoming && spares.contains(&it.generation);
+        for instance in all.iter().filter(|it| config.is_temporary || is_spare(it)) {
+            node.hypervisor.end(instance).await.ok();
+        }
     }
 }
 
@@ -340,7 +352,13 @@ async fn listen_for_clients(
 async fn run_agent(config: &Config, data: &Path, node: &Node) {
     let agent = assembly::agent(node);
     let managed = config.glidefs.api.is_none().then_some(&*node.disks);
+    let spares = config
+        .api
+        .sandboxes
+        .as_ref()
+        .map_or(blixard_api::sandbox::SPARES, |it| it.spares);
     tokio::join!(
+        Box::pin(agent.keep_spares(spares.into())),
         Box::pin(agent.keep_sweeping(data, managed)),
         Box::pin(agent.run()),
         Box::pin(agent.keep_salvaging()),

@@ -48,6 +48,7 @@ use orchestrator_cluster::raft::{Cluster, Disk, Peers, Place, Stored};
 use orchestrator_node::agent::guard::{guard, lease};
 use orchestrator_node::agent::{Agent, migration};
 use orchestrator_node::operations::Operations;
+use orchestrator_node::spares::Spares;
 use orchestrator_service::leader::lead;
 use orchestrator_state::scheduler;
 use orchestrator_state::{Command, Phase, SCHEMA, State, Wanted};
@@ -85,6 +86,7 @@ struct Node {
     guard: Option<JoinHandle<()>>,
     host: Option<Rc<SimHost>>,
     operations: Operations,
+    spares: Spares,
     starts: u64,
 }
 
@@ -100,6 +102,7 @@ impl Node {
             guard: None,
             host: None,
             operations: Operations::default(),
+            spares: Spares::default(),
             starts: 0,
         }
     }
@@ -180,7 +183,8 @@ impl Play {
         }
         let host = node.host.clone();
         node.operations = Operations::default();
-        let operations = node.operations.clone();
+        node.spares = Spares::default();
+        let handles = (node.operations.clone(), node.spares.clone());
         let (granted, mut has_lease) = tokio::sync::watch::channel(false);
         let reads_old = self.planted == Planted::OldAnswers;
         node.works = Some(tokio::task::spawn_local(async move {
@@ -194,7 +198,7 @@ impl Play {
                 Box::pin(use_api(&cluster, &here.stage, reads_old)),
                 Box::pin(async {
                     drop(has_lease.wait_for(|it| *it).await);
-                    work(&cluster, here.clone(), operations).await;
+                    work(&cluster, here.clone(), handles).await;
                 }),
             );
         }));
@@ -548,7 +552,7 @@ async fn use_api(cluster: &Cluster, stage: &Stage, reads_old: bool) {
 }
 
 /// Joins the cluster and runs the node's tasks, as `daemon` does.
-async fn work(cluster: &Cluster, here: Here, operations: Operations) {
+async fn work(cluster: &Cluster, here: Here, handles: (Operations, Spares)) {
     while cluster.wait_for_a_leader().await.is_err() {}
     let join = Command::Join {
         node: here.node,
@@ -570,10 +574,11 @@ async fn work(cluster: &Cluster, here: Here, operations: Operations) {
         here,
         std::path::Path::new("unused"),
     );
-    agent.operations = operations;
+    (agent.operations, agent.spares) = handles;
     tokio::join!(
         Box::pin(agent.run()),
         Box::pin(agent.keep_salvaging()),
+        Box::pin(agent.keep_spares(1)),
         Box::pin(lead(cluster)),
         Box::pin(lease::end_late_maintenance(cluster))
     );

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use blixard_api::sandbox::PrepareTemplate;
+use blixard_manifest::ManifestError;
 use clap::Subcommand;
 use hyper::Method;
 use serde_json::json;
@@ -21,13 +23,26 @@ pub(crate) enum Command {
         /// Leave out E2B_API_KEY, to use an existing token. Only an admin can create one
         #[arg(long, conflicts_with = "expires")]
         no_token: bool,
+        /// A built-in template to prepare: base, code-interpreter-v1, minimal or minimal-interpreter. Repeatable
+        #[arg(long, value_name = "NAME", default_value = "base")]
+        template: Vec<String>,
+        /// Build them again from their latest image and packages. Existing sandboxes stay as they are. Needs the admin role
+        #[arg(long)]
+        rebuild: bool,
     },
 }
 
 impl Command {
     pub(crate) async fn run(self, context: &Context) -> Ended {
-        let Self::Env { expires, no_token } = self;
-        output::notice("Preparing the default template. The first time, this boots a VM.");
+        let Self::Env {
+            expires,
+            no_token,
+            template,
+            rebuild,
+        } = self;
+        for name in template {
+            prepare(context, name, rebuild).await?;
+        }
         let mut variables: BTreeMap<String, String> = context
             .ask(Method::POST, "/v1/sandbox-environment", None)
             .await?;
@@ -56,4 +71,26 @@ impl Command {
                 .join("\n"),
         )
     }
+}
+
+async fn prepare(context: &Context, name: String, rebuild: bool) -> Ended {
+    output::notice(&format!(
+        "Preparing the template `{name}`. The first time, this takes a few minutes."
+    ));
+    let mut request = PrepareTemplate::default();
+    (request.name, request.rebuild) = (name, rebuild);
+    match Box::pin(blixard_manifest::image::build::prepare_template(
+        context, &request,
+    ))
+    .await
+    {
+        Ok(prepared) => prepared
+            .warning
+            .iter()
+            .for_each(|it| output::notice(&format!("Warning: {it}."))),
+        // An older node builds its templates at their first use.
+        Err(ManifestError::Api(error)) if error.is_absent() && !rebuild => {}
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
 }

@@ -675,6 +675,16 @@ impl<W: World> ShardContext<W> {
         volume: &str,
         snapshot: &str,
     ) -> Result<Volume<W>, ConnectError> {
+        self.open_snapshot_of(volume, snapshot, None).await
+    }
+
+    /// With `owner`, its list of snapshots is used instead of the store's.
+    pub(super) async fn open_snapshot_of(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        owner: Option<&Volume<W>>,
+    ) -> Result<Volume<W>, ConnectError> {
         check_name(volume)?;
         check_name(snapshot)?;
         let name = format!("{volume}@{snapshot}");
@@ -685,7 +695,10 @@ impl<W: World> ShardContext<W> {
             error => unavailable(&name, &error),
         };
         let bucket = self.lazy_bucket.bucket().await.map_err(failed)?;
-        let opened = Box::pin(bucket.open_snapshot(volume, snapshot)).await;
+        let opened = match owner {
+            Some(owner) => Box::pin(owner.open_snapshot(snapshot)).await,
+            None => Box::pin(bucket.open_snapshot(volume, snapshot)).await,
+        };
         opened.map_err(failed)?.ok_or_else(|| {
             ConnectError::Unknown(format!(
                 "`{volume}` has no snapshot `{snapshot}`; see `glidefs snapshot list {volume}`"
@@ -698,8 +711,12 @@ impl<W: World> ShardContext<W> {
         &self,
         name: &str,
         volume: Volume<W>,
+        owner: Option<&Volume<W>>,
     ) -> Result<Rc<Export<W>>, ConnectError> {
-        let pinned = Box::pin(volume.pin_to_read(&self.owner.host)).await;
+        let pinned = match owner {
+            Some(owner) => Box::pin(volume.pin_beside(owner, &self.owner.host)).await,
+            None => Box::pin(volume.pin_to_read(&self.owner.host)).await,
+        };
         let Some(pin) = pinned.map_err(|error| unavailable(name, &error))? else {
             return Err(ConnectError::Unavailable(format!(
                 "`{name}` was deleted while it was being opened; reconnect to look up the name again"

@@ -35,6 +35,9 @@ const GROUPS_MAX: u32 = 8;
 /// Timeout for checking with the store that this node still owns an idle export.
 const LOOK_WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// How long after a promote with a generation a connection needs no further check with the store.
+const PLACED_FOR: Duration = Duration::from_secs(10);
+
 /// Connections from one client to one export: far below the server's limit, so that one guest cannot lock out the
 /// others.
 const CONNECTIONS_OF_ONE_MAX: u32 = 1024;
@@ -396,22 +399,36 @@ impl<W: World> Registry<W> {
     /// Opens a snapshot as a permanently read-only export, or reuses the open one.
     async fn snapshot(&self, volume: &str, snapshot: &str) -> Result<Rc<Export<W>>, ConnectError> {
         let name = format!("{volume}@{snapshot}");
+        let owner = self.just_placed(volume).and_then(|it| it.frames().volume());
+        // Look it up every time: the snapshot may have been deleted, or its name reused. Connections do this concurrently.
+        let opened = Box::pin(
+            self.context
+                .open_snapshot_of(volume, snapshot, owner.as_ref()),
+        )
+        .await?;
         let _door = self.door(&name).await;
         if self.context.closing.get() {
             return Err(ConnectError::ShuttingDown);
         }
-        // Check the store every time: the snapshot may have been deleted, or its name reused.
-        let opened = Box::pin(self.context.open_snapshot(volume, snapshot)).await?;
         let position = |root: RootView| (root.volume, root.cut_epoch, root.cut, root.cut_time);
         if let Some(before) = self.get(&name)
             && before.root().map(position) == Some(position(opened.root()))
         {
             return Ok(before);
         }
-        let export = Box::pin(self.context.snapshot_export(&name, opened)).await?;
+        let owner = self.just_placed(volume).and_then(|it| it.frames().volume());
+        let export = Box::pin(self.context.snapshot_export(&name, opened, owner.as_ref())).await?;
         self.let_go_sometimes();
         self.open.borrow_mut().insert(name, Rc::clone(&export));
         Ok(export)
+    }
+
+    /// The export, if the orchestrator that runs this server's guests has just placed it here. That promote has confirmed the
+    /// ownership for the connections of the start, and the orchestrator stops a guest that loses its disks (rule 33).
+    fn just_placed(&self, name: &str) -> Option<Rc<Export<W>>> {
+        self.context.config.guest_users_from?;
+        let export = self.get(name).filter(|it| it.role() == Role::ReadWrite)?;
+        (self.context.world.now() < export.placed_at.get()? + PLACED_FOR).then_some(export)
     }
 
     /// Removes an export whose sync task has ended, with the rest of its group.
@@ -589,7 +606,7 @@ impl<W: World> Registry<W> {
         let idle = self
             .get(name)
             .filter(|export| export.role() == Role::ReadWrite && export.clients.count() == 0);
-        if let Some(export) = idle {
+        if let Some(export) = idle.filter(|_| self.just_placed(name).is_none()) {
             let confirmed = Box::pin(confirm(&self.context, &export));
             // An inconclusive check does not reject the client: the export continues as it would after a restart.
             race(confirmed, self.context.world.sleep(LOOK_WAIT_MAX)).await;

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::backlog::{AWAITED, Backlog};
 use super::files::Files;
-use super::invalid;
+use super::{invalid, job_log};
 use crate::session::{Input, Session, lock, small_thread};
 use crate::{about, exec, kernel, process};
 
@@ -22,6 +22,8 @@ const JOBS_MAX: usize = 200;
 const COLLECTED_MAX: usize = 8;
 const READER_WAIT_MAX: Duration = Duration::from_secs(30);
 const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(10);
+
+const OUT_OF_MEMORY: &str = "the VM ran out of memory while this command ran, and its OOM killer ended a process; use less memory, or a template or VM with more";
 
 /// Oldest first.
 static JOBS: Mutex<Vec<Arc<Job>>> = Mutex::new(Vec::new());
@@ -55,10 +57,12 @@ pub(super) fn start(
     let (stdin, mut outputs) = exec::open_streams(&mut command, terminal)?;
     let mut jobs = lock(&JOBS);
     make_room(&mut jobs)?;
+    let oom_kills = kernel::oom_kills();
     let mut child = kernel::spawn(&mut command, &namespace)
         .map_err(|error| invalid(about(&command.get_program().to_string_lossy())(error)))?;
     drop(command);
     (info.pid, info.id) = (child.id(), RandomState::new().hash_one(child.id()));
+    job_log::started(info.pid, &info.process.command);
     // The OOM killer then spares the agent, which has the pipes of all jobs.
     fs::write(format!("/proc/{}/oom_score_adj", info.pid), "100").ok();
     let stdin = (has_stdin || info.has_terminal).then(|| Arc::new(stdin));
@@ -78,7 +82,17 @@ pub(super) fn start(
             Ok(())
         };
         exec::relay(&mut outputs, Some(&mut child), append).ok();
-        ours.finish(child.wait().map_or(u8::MAX, exec::exit_code));
+        let code = child.wait().map_or(u8::MAX, exec::exit_code);
+        let note = (code != 0 && kernel::oom_kills() > oom_kills).then_some(OUT_OF_MEMORY);
+        if let Some(note) = note {
+            let end = if ours.info.has_terminal { "\r\n" } else { "\n" };
+            ours.append(
+                !ours.info.has_terminal,
+                format!("blixard: {note}{end}").as_bytes(),
+            );
+        }
+        job_log::exited(ours.info.pid, code, note);
+        ours.finish(code);
         drop(ours);
         // A server that the command left in the background would otherwise die of SIGPIPE.
         exec::relay(&mut outputs, None, |_, _| Ok(()))

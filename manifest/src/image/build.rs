@@ -7,9 +7,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use blixard_api::function::SecretValue;
 use blixard_api::image::{Image, ImageRef};
 use blixard_api::model::Name;
-use blixard_api::sandbox::{IMAGE, Recipe, Step};
+use blixard_api::sandbox::{IMAGE, PrepareTemplate, PreparedTemplate, Recipe, Step};
 use hyper::Method;
 use tokio::io::AsyncWriteExt as _;
 
@@ -33,8 +34,21 @@ pub async fn run(
         crate::read_text(file).map_err(|it| invalid(&it))?,
     );
     dockerfile::read(&text, arguments, &mut recipe).map_err(|it| invalid(&it))?;
+    for steps in recipe
+        .stages
+        .iter_mut()
+        .map(|it| &mut it.steps)
+        .chain([&mut recipe.steps])
+    {
+        steps.retain(|it| !matches!(it, Step::Copy { source, .. } if context::is_unmatched_pattern(directory, source)));
+    }
     let mut archives = Vec::new();
-    for step in &mut recipe.steps {
+    for step in recipe
+        .stages
+        .iter_mut()
+        .flat_map(|it| &mut it.steps)
+        .chain(&mut recipe.steps)
+    {
         if let Step::Copy { digest, source, .. } = step {
             let packed = context::pack(directory, source)
                 .map_err(|why| invalid(&format_args!("COPY {source}: {why}")))?;
@@ -42,12 +56,21 @@ pub async fn run(
             archives.push(packed.1);
         }
     }
-    recipe.from = Box::pin(import_base(
-        cluster,
-        &recipe.from,
-        recipe.uncached_from == Some(0),
-    ))
-    .await?;
+    let mut imported = BTreeMap::<String, String>::new();
+    for from in recipe
+        .stages
+        .iter_mut()
+        .map(|it| &mut it.from)
+        .chain([&mut recipe.from])
+    {
+        if !imported.contains_key(from) {
+            imported.insert(
+                from.clone(),
+                Box::pin(import_base(cluster, from, recipe.uncached_from == Some(0))).await?,
+            );
+        }
+        *from = imported[from].clone();
+    }
     let header = format!("{}\n", serde_json::json!(recipe));
     if header.len() > RECIPE_BYTES_MAX {
         return Err(invalid(
@@ -79,6 +102,22 @@ pub async fn import_base(
     from: &str,
     refresh: bool,
 ) -> Result<String, ManifestError> {
+    import_base_as(cluster, from, refresh, None).await
+}
+
+/// Like [`import_base`], with `USER:PASSWORD` for the registry instead of this user's own logins.
+pub async fn import_base_as(
+    cluster: &impl Cluster,
+    from: &str,
+    refresh: bool,
+    login: Option<SecretValue>,
+) -> Result<String, ManifestError> {
+    if from == "scratch" {
+        return Err(ManifestError::Input(
+            "a VM cannot boot an empty image; write `FROM base` for one with only BusyBox"
+                .to_owned(),
+        ));
+    }
     if let Ok(image) = from.parse::<ImageRef>() {
         match cluster
             .call::<Image>(Method::GET, &format!("/v1/images/{image}"), None)
@@ -96,16 +135,39 @@ pub async fn import_base(
     let source = format!("oci://{from}");
     let name = import::name_for(&source)
         .ok_or_else(|| ManifestError::Input(format!("`{from}` is not the name of an image")))?;
+    let mut arguments = import::Arguments::new(name.clone(), source);
+    arguments.login = login;
     if refresh {
-        return Box::pin(import::run(
-            cluster,
-            import::Arguments::new(name, source),
-            None,
-        ))
-        .await
-        .map(|it| it.to_string());
+        return Box::pin(import::run(cluster, arguments, None))
+            .await
+            .map(|it| it.to_string());
     }
-    import::pull(cluster, name.clone(), &source)
+    import::pull_unless_found(cluster, arguments)
         .await
         .map(|()| name.into())
+}
+
+/// Has a node build a built-in template, and shows its progress.
+pub async fn prepare_template(
+    cluster: &impl Cluster,
+    request: &PrepareTemplate,
+) -> Result<PreparedTemplate, ManifestError> {
+    let name: Name = request
+        .name
+        .parse()
+        .map_err(|why| ManifestError::Input(format!("invalid template name: {why}")))?;
+    let (mut node, progress) = (
+        cluster.stream("/v1/sandbox-template").await?,
+        RefCell::new(cluster.progress()),
+    );
+    let sent = async {
+        node.write_all(format!("{}\n", serde_json::json!(request)).as_bytes())
+            .await?;
+        node.flush().await
+    };
+    sent.await
+        .map_err(|error| ManifestError::Failed(error.to_string()))?;
+    import::outcome(node, |status| progress.borrow_mut().show(&name, status))
+        .await
+        .map_err(ManifestError::Failed)
 }

@@ -7,6 +7,7 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use blixard_api::definition::Firmware;
+use blixard_api::function::SecretValue;
 use blixard_api::image::{CHUNK_BYTES_MAX, Image, ImportRequest, ImportStatus, Part};
 use blixard_api::model::Name;
 use clap::Args;
@@ -48,6 +49,10 @@ pub struct Arguments {
     #[arg(long)]
     #[serde(default)]
     insecure: bool,
+    /// `USER:PASSWORD` for the registry, instead of this user's own logins.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(super) login: Option<SecretValue>,
 }
 
 impl Arguments {
@@ -61,6 +66,7 @@ impl Arguments {
             command_line: None,
             firmware: None,
             insecure: false,
+            login: None,
         }
     }
 
@@ -123,7 +129,13 @@ impl Arguments {
             source.strip_prefix(base::PREFIX).unwrap_or("base"),
         )?;
         let command_line = match oci::is_source(&source) {
-            true => oci::build(&source, self.insecure, directory.path(), show)?,
+            true => oci::build(
+                &source,
+                self.insecure,
+                self.login.as_ref(),
+                directory.path(),
+                show,
+            )?,
             false => blixard_api::image::COMMAND_LINE.to_owned(),
         };
         let file = |name| directory.path().join(name).display().to_string();
@@ -158,15 +170,31 @@ pub fn name_for(source: &str) -> Option<Name> {
 
 /// Imports an OCI source under [`name_for`]. An image from a registry is pulled only if the cluster lacks it.
 pub async fn pull(cluster: &impl Cluster, name: Name, source: &str) -> Result<(), ManifestError> {
+    pull_unless_found(cluster, Arguments::new(name, source.to_owned())).await
+}
+
+pub(super) async fn pull_unless_found(
+    cluster: &impl Cluster,
+    arguments: Arguments,
+) -> Result<(), ManifestError> {
     match cluster
-        .call::<Image>(hyper::Method::GET, &format!("/v1/images/{name}"), None)
+        .call::<Image>(
+            hyper::Method::GET,
+            &format!("/v1/images/{}", arguments.name),
+            None,
+        )
         .await
     {
-        Ok(_) if source.contains("://") => Ok(()),
+        Ok(_)
+            if arguments
+                .source
+                .as_ref()
+                .is_some_and(|it| it.contains("://")) =>
+        {
+            Ok(())
+        }
         Err(error) if !error.is_absent() => Err(error.into()),
-        _ => Box::pin(run(cluster, Arguments::new(name, source.to_owned()), None))
-            .await
-            .map(drop),
+        _ => Box::pin(run(cluster, arguments, None)).await.map(drop),
     }
 }
 
@@ -239,7 +267,7 @@ async fn upload(
                     })
                 })?;
         }
-        Ok::<(), String>(())
+        node.flush().await.map_err(|error| error.to_string())
     };
     tokio::select! {
         biased;
@@ -299,7 +327,9 @@ pub(crate) async fn send(
             write(&data).await?;
         }
     }
-    Ok(node.write_u32(0).await?)
+    node.write_u32(0).await?;
+    // TLS may hold back the end.
+    Ok(node.flush().await?)
 }
 
 pub(crate) async fn outcome<T: serde::de::DeserializeOwned>(

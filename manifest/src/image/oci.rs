@@ -11,6 +11,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use blixard_api::function::SecretValue;
 use blixard_guest::protocol::Process;
 use serde_json::Value;
 
@@ -34,12 +36,13 @@ fn reference(source: &str) -> Option<&str> {
 pub(super) fn build(
     source: &str,
     is_insecure: bool,
+    login: Option<&SecretValue>,
     directory: &Path,
     mut show: impl FnMut(&str),
 ) -> io::Result<String> {
     show("downloading the OCI image");
     let layout = directory.join("layout");
-    copy(source, is_insecure, directory, &layout)?;
+    copy(source, is_insecure, login, directory, &layout)?;
 
     show("checking the layers");
     let blob = |descriptor: &Value| {
@@ -79,7 +82,19 @@ pub(super) fn build(
     unpacked.map(|()| blixard_api::image::command_line_with(volumes))
 }
 
-fn copy(source: &str, is_insecure: bool, directory: &Path, layout: &Path) -> io::Result<()> {
+fn copy(
+    source: &str,
+    is_insecure: bool,
+    login: Option<&SecretValue>,
+    directory: &Path,
+    layout: &Path,
+) -> io::Result<()> {
+    // In a private file, because other users can read a command line.
+    let logins = directory.join("auth.json");
+    if let Some((login, reference)) = login.zip(reference(source)) {
+        let auth = serde_json::json!({"auths": {registry(reference): {"auth": BASE64_STANDARD.encode(&login.0)}}});
+        fs::write(&logins, auth.to_string())?;
+    }
     let from = match reference(source) {
         Some(reference) => format!("docker://{}", without_tag_beside_digest(reference)),
         None => archive::open(source, directory)?,
@@ -98,12 +113,14 @@ fn copy(source: &str, is_insecure: bool, directory: &Path, layout: &Path) -> io:
             (is_insecure || reference(source).is_some_and(is_loopback))
                 .then_some("--src-tls-verify=false"),
         )
+        .args(login.map(|_| format!("--src-authfile={}", logins.display())))
         .arg(from)
         .arg(format!("oci:{}:image", layout.display())));
     copied.map_err(|error| {
         let text = error.to_string().to_lowercase();
         let is_denied = ["unauthorized", "authentication required", "denied:", "is denied", "403"].iter().any(|it| text.contains(it));
         match reference(source).filter(|_| is_denied) {
+            Some(_) if login.is_some() => io::Error::other(format!("{error}. Check the image's name, the username and the password")),
             Some(reference) => io::Error::other(format!("{error}. Check the image's name, or log in as this user with `skopeo login {}` or `docker login`", registry(reference))),
             None => error,
         }

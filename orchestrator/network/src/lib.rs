@@ -42,8 +42,8 @@ use orchestrator_cluster::tls::set_keepalive;
 use orchestrator_runtime::tasks;
 use orchestrator_runtime::tasks::Task;
 use orchestrator_vmm::Interface;
-pub use plan::mac_text;
 use plan::{Bridge, Plan};
+pub use plan::{mac, mac_text};
 
 /// How soon deleted links and flushed firewall rules are restored.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -140,7 +140,7 @@ impl Tap {
 }
 
 /// A locally administered MAC address. It is unique because subnets do not overlap.
-pub(super) fn mac(address: Ipv4Addr) -> [u8; 6] {
+pub fn mac(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
     [0x02, 0xb1, a, b, c, d]
 }

@@ -20,6 +20,8 @@ mod memory_volume;
 pub mod migration;
 pub mod plan;
 mod rbd_fencing;
+mod spares;
+mod start;
 mod suspend;
 mod sweep;
 mod takeover;
@@ -37,11 +39,12 @@ use tokio::time::Instant;
 use crate::operations::Operations;
 use crate::storage::{DiskError, Storage};
 pub use error::StepError;
+pub(crate) use memory_volume::SavedImage;
 use orchestrator_cluster::raft::{AskError, Cluster};
 use orchestrator_state::{
     Cause, Change, FailoverChange, Found, Phase, Refused, State, Vm, VmChange, Wanted,
 };
-use orchestrator_vmm::memory::Paging;
+
 use orchestrator_vmm::{Hypervisor, HypervisorError, Status, VmInstance};
 use plan::{Here, Leg, Step};
 use work::{Ended, Work};
@@ -62,6 +65,7 @@ pub struct Agent<H, D> {
     pub hypervisor: H,
     pub disks: D,
     pub operations: Operations,
+    pub spares: crate::spares::Spares,
     pub guests: crate::guest::Guests,
     pub overlay: orchestrator_network::Overlay,
     pub uefi_firmware: Option<PathBuf>,
@@ -73,6 +77,8 @@ pub struct Agent<H, D> {
     salvaging: Semaphore,
     /// Holds this node's copies of the images' kernels and initrds.
     images_dir: PathBuf,
+    /// Has a directory for each pager.
+    pagers_dir: PathBuf,
     /// One download into `images_dir` at a time.
     fetching: Semaphore,
     /// A burst of starts waits here, so that each hypervisor still gets enough CPU time to respond.
@@ -124,6 +130,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             hypervisor,
             disks,
             operations: Operations::default(),
+            spares: crate::spares::Spares::default(),
             guests: crate::guest::Guests::default(),
             overlay: orchestrator_network::Overlay::default(),
             uefi_firmware: None,
@@ -132,6 +139,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             salvage_dir: data.join("salvage"),
             salvaging: Semaphore::new(1),
             images_dir: data.join("images"),
+            pagers_dir: data.join("pagers"),
             fetching: Semaphore::new(1),
             starts: Semaphore::new(steps),
             saves: Semaphore::new(steps),
@@ -206,9 +214,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 };
                 vm.map(|vm| vm.is_on(me) || may_return(vm)).or_else(|| {
                     // The VM may have been deleted while this node was offline.
-                    state
-                        .has_deleted(&machine.name, machine.generation)
-                        .then_some(false)
+                    let is_deleted = state.has_deleted(&machine.name, machine.generation);
+                    // A spare whose record is gone has never run, so it holds no data.
+                    let is_spare = state.spares_on(me).any(|it| *it.0 == machine.name);
+                    (is_spare || is_deleted || machine.status == Status::Incoming)
+                        .then_some(is_spare)
                 })
             });
             let done = match place {
@@ -310,7 +320,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
         let told = async |found| self.report(&vm.spec.name, generation, found).await;
         match step {
-            Step::Start => self.start(&*self.with_images(vm).await?, generation).await,
+            Step::Start => Box::pin(self.start(vm, generation)).await,
             Step::Suspend => match actual {
                 Some(machine) => self.suspend(vm, machine, generation).await,
                 None => Ok(()),
@@ -393,81 +403,6 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
         let lacks = self.hypervisor.lacks(&vm.spec).await?;
         lacks.map_or(Ok(()), |what| Err(StepError::Lacks(what)))
-    }
-
-    async fn start(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
-        // Check the requirements before taking the disks from their current node.
-        let started = Instant::now();
-        self.able(vm).await?;
-        self.devices(vm, generation, None).await?;
-        self.fence(vm, generation).await?;
-        let turn = match self.starts.try_acquire() {
-            Ok(turn) => Some(turn),
-            Err(_) => {
-                let turn = tokio::select! {
-                 turn = self.starts.acquire() => turn.ok(),
-                 () = self.wanted_otherwise(vm) => return Ok(()),
-                };
-                // The VM may have been stopped or moved while it waited.
-                if !self.is_current(vm).await? {
-                    return Ok(());
-                }
-                turn
-            }
-        };
-        let opened = self.open_disks(vm, generation).await?;
-        let goes_on = match &vm.memory {
-            Some(memory) => self.recall(vm, memory, generation, &opened).await?,
-            None => false,
-        };
-        if let Some(lost_ms) = vm.lost_ms {
-            self.tell_loss(vm, generation, lost_ms).await;
-        }
-        if !goes_on {
-            self.boot(vm, generation).await?;
-        }
-        drop(turn);
-        let kind = match vm.lost_ms {
-            Some(_) => "failover",
-            None if goes_on => "resume",
-            None if vm.last_node.is_some() => "wake",
-            None => "first",
-        };
-        orchestrator_runtime::metrics::METRICS
-            .starts
-            .get_or_create(&[("kind", kind)])
-            .observe(started.elapsed().as_secs_f64());
-        let name = &vm.spec.name;
-        self.report(name, generation, Found::Running).await?;
-        let instance = VmInstance {
-            name: name.clone(),
-            generation,
-            status: Status::Runs,
-        };
-        if !matches!(
-            self.hypervisor.paging(&instance),
-            Ok(Paging::Mapped(_)) | Err(_)
-        ) {
-            self.forget_memory(vm, generation).await;
-        }
-        Ok(())
-    }
-
-    /// Records an event per disk with the time span of the writes left on the lost node.
-    async fn tell_loss(&self, vm: &Vm, generation: Generation, lost_ms: u64) {
-        for disk in &vm.spec.disks {
-            let name = &disk.name;
-            let Ok(Some(published_ms)) = self.disks.published_ms(name).await else {
-                continue;
-            };
-            let ago_ms = lost_ms.saturating_sub(published_ms);
-            let what = format!(
-                "disk `{name}` continues from its last publish, {}.{} s before the failover. Any later writes are only on the old node: see `blixard salvage list`",
-                ago_ms / 1000,
-                ago_ms % 1000 / 100
-            );
-            self.note(vm, generation, what).await;
-        }
     }
 
     /// Records an event for the VM. Best effort: a failure is only logged.

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blixard_api::model::{Generation, Name};
+use blixard_guest::calls::Call;
 use tokio::sync::watch;
 
 pub use link::{Link, as_root, random};
@@ -23,6 +24,8 @@ use orchestrator_runtime::tasks::Task;
 use orchestrator_state::Phase;
 use orchestrator_state::Vm;
 use orchestrator_vmm::Hypervisor;
+use orchestrator_vmm::memory::Paging;
+use orchestrator_vmm::memory::image::{HINTS_MAX, WINDOW_BYTES};
 pub use session::Session;
 
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
@@ -30,6 +33,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 /// For an agent that is reconnecting, just after a resume or migration.
 const AGENT_WAIT_MAX: Duration = Duration::from_secs(1);
 pub const NO_AGENT: &str = "the guest agent is not running";
+const ESTIMATE_WAIT_MAX: Duration = Duration::from_secs(10);
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The links to the agents of this node's VMs. All clones share them.
@@ -159,6 +163,39 @@ impl Guests {
             Ok(Err(error)) => warn_unsynced(cluster, vm, &error.to_string()).await,
             Err(_late) => warn_unsynced(cluster, vm, "it did not finish within 30 s").await,
         }
+    }
+
+    /// Asks a guest that has no memory image yet which windows of its RAM it expects to need. Empty if it does not say.
+    pub(crate) async fn hot_memory(&self, vm: &Vm, paging: &Paging) -> Vec<u32> {
+        let (ram_bytes, range_bytes) = (vm.spec.memory_mb << 20, u64::from(WINDOW_BYTES));
+        let ask = async {
+            let is_needed =
+                *paging == Paging::Anonymous && ram_bytes / range_bytes > HINTS_MAX as u64;
+            let link = self
+                .link(
+                    &vm.spec.name,
+                    vm.placement.filter(|_| is_needed)?.generation,
+                    Duration::ZERO,
+                )
+                .await?;
+            link.call(&Call::HotMemory {
+                ram_bytes,
+                range_bytes,
+                count: HINTS_MAX,
+            })
+            .await
+            .ok()
+        };
+        let reply = tokio::time::timeout(ESTIMATE_WAIT_MAX, ask)
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_default()
+            .1;
+        String::from_utf8_lossy(&reply)
+            .lines()
+            .flat_map(str::parse)
+            .collect()
     }
 
     /// Returns true once for each placement, so that the backups of guests without an agent do not displace all other events.

@@ -14,5 +14,6 @@ pub mod functions;
 pub mod guest;
 pub mod operations;
 pub mod snapshots;
+pub mod spares;
 pub mod storage;
 pub mod volume_locks;

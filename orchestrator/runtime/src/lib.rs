@@ -5,4 +5,5 @@
 pub mod clock;
 pub mod metrics;
 pub mod program;
+pub mod start_trace;
 pub mod tasks;

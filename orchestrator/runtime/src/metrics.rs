@@ -13,6 +13,8 @@ type Label<T> = [(&'static str, T); 1];
 #[derive(Debug)]
 pub struct Metrics {
     pub starts: Family<Label<&'static str>, Histogram>,
+    pub start_phases: Family<[(&'static str, &'static str); 2], Histogram>,
+    pub spares: Family<Label<&'static str>, Counter>,
     pub migration_downtime: Histogram,
     pub migration_failures: Counter,
     pub ingress: Family<Label<u16>, Histogram>,
@@ -22,6 +24,8 @@ pub struct Metrics {
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
     starts: Family::new_with_constructor(seconds),
+    start_phases: Family::new_with_constructor(seconds),
+    spares: Family::default(),
     migration_downtime: seconds(),
     migration_failures: Counter::default(),
     ingress: Family::new_with_constructor(seconds),
@@ -44,6 +48,16 @@ impl Metrics {
             "vm_start_seconds",
             "Time until the hypervisor runs a VM, by kind: first, wake, resume or failover",
             self.starts.clone(),
+        );
+        all.register(
+            "start_phase_seconds",
+            "Time until the guest agent responds, by kind of start and by phase: raft, store, hypervisor, paging or guest",
+            self.start_phases.clone(),
+        );
+        all.register(
+            "sandbox_spare_requests",
+            "Sandbox creates on this node, by whether a spare was ready: hit or miss",
+            self.spares.clone(),
         );
         all.register(
             "migration_downtime_seconds",

@@ -7,9 +7,11 @@ mod connect;
 mod files;
 mod lifecycle;
 mod listing;
+mod logs;
 mod processes;
 mod templates;
 mod transfer;
+mod volumes;
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -80,13 +82,19 @@ impl E2b {
         };
         let control = lifecycle::routes()
             .merge(listing::routes())
+            .merge(logs::routes())
             .merge(templates::routes())
+            .merge(volumes::routes())
             .fallback(unknown)
             .method_not_allowed_fallback(unknown)
             .layer(middleware::from_fn_with_state(
                 Gateway::new(node.clone(), Trust::Token),
                 authenticate,
             ))
+            .route(
+                "/volumecontent/{*rest}",
+                axum::routing::any(volumes::content),
+            )
             .route("/uploads/{token}", axum::routing::put(templates::upload))
             .route(
                 "/health",

@@ -56,6 +56,16 @@ pub fn routes(node: &Node) -> Routes {
                 },
             ),
         )
+        .route(
+            "/cluster/spare",
+            post(async |node: State<Node>, Json(claim)| {
+                super::to_completion(async move { node.claim_local_spare(claim).await }).await
+            }),
+        )
+        .route(
+            "/cluster/starts",
+            post(async |node: State<Node>| Json(node.local_start_traces())),
+        )
         .route("/cluster/backup", post(back_up))
         .route(
             "/cluster/function-usage",

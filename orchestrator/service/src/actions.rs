@@ -11,5 +11,6 @@ pub(super) mod platform;
 pub(super) mod rebuilds;
 pub(super) mod snapshot_usage;
 pub(super) mod snapshots;
+mod starts;
 pub(super) mod vms;
 pub(super) mod volumes;

@@ -78,6 +78,7 @@ pub struct Node<H = Drivers, S = Volumes> {
     pub pci: orchestrator_vmm::vfio::PciDevices,
     /// Hands tasks to this node's agent.
     pub operations: Operations,
+    pub spares: orchestrator_node::spares::Spares,
     pub name_locks: name_locks::NameLocks,
     pub guests: orchestrator_node::guest::Guests,
     /// Uploads are spooled on this directory's filesystem.

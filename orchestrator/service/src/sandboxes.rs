@@ -1,9 +1,13 @@
 //! The lifecycle of sandboxes. [`orchestrator_state`] has their model, and the leader expires them.
 
 mod build;
+mod built_in;
 mod fork;
 mod recipe;
+mod spares;
+mod stages;
 pub mod templates;
+mod volumes;
 
 use std::time::Duration;
 
@@ -15,11 +19,14 @@ use blixard_api::requests::{Options, SetState};
 use super::{ApiError, Caller, Node, Result};
 pub use build::{Build, name_and_tags};
 pub use fork::Offshoot;
+pub use orchestrator_node::spares::sandbox_id;
 use orchestrator_state::{
     Change, Define, Kind, Phase, Role, Sandbox, SandboxChange, TEMPLATE_SNAPSHOT, Vm, VmChange,
     Wanted,
 };
 pub use recipe::wait_for_port;
+pub use spares::Claim;
+pub use volumes::Mount;
 
 const PAUSE_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Of metadata and variables, which every node keeps in memory.
@@ -47,17 +54,23 @@ impl Node {
         })
     }
 
-    /// Returns once the sandbox runs commands. A request that is repeated with the same ID returns the same sandbox.
+    /// Returns its ID once the sandbox runs commands. A request that is repeated with the same `id` returns the same sandbox.
     pub async fn create_sandbox(
         &self,
         caller: &Caller,
-        id: &Name,
+        id: Option<Name>,
         template: &Vm,
-        (mut sandbox, egress): (Box<Sandbox>, Egress),
-    ) -> Result<()> {
-        let _lock = self.name_locks.acquire(id).await;
+        (mut sandbox, egress, mounts): (Box<Sandbox>, Egress, Vec<Mount>),
+    ) -> Result<Name> {
+        let (may_use_spare, id) = (id.is_none(), id.unwrap_or_else(|| sandbox_id(None)));
+        let _lock = self.name_locks.acquire(&id).await;
+        let mounts = self.locate_mounts(caller, &id, mounts).await?;
         if let Ok((vm, _)) = self.find_sandbox(caller, id.as_str()) {
-            return self.resume_sandbox(&vm, sandbox.timeout_s, true).await;
+            self.resume_sandbox(&vm, sandbox.timeout_s, true).await?;
+            return self
+                .mount_volumes(&vm.spec.name, &mounts)
+                .await
+                .map(|()| id);
         }
         if let Some(template) = template.template() {
             sandbox.env = template
@@ -73,22 +86,34 @@ impl Node {
                 "the metadata and variables exceed 64 KiB; write larger data to a file",
             ));
         }
-        let mut source = Box::new(template.clone());
-        source.guest.settings.egress = Some(isolated(egress)?);
-        self.start_fork(caller, id, (&source, TEMPLATE_SNAPSHOT), sandbox)
+        sandbox.secret = super::random_token()?;
+        let (seconds, egress) = (sandbox.timeout_s, self.isolated(egress)?);
+        let spare = match may_use_spare {
+            true => self.claim_spare(caller, template, &sandbox, &egress).await,
+            false => None,
+        };
+        let vm = match spare {
+            Some(vm) => vm,
+            None => {
+                let mut source = Box::new(template.clone());
+                source.guest.settings.egress = Some(egress);
+                self.fork_sandbox_from(caller, &id, (&source, TEMPLATE_SNAPSHOT), sandbox)
+                    .await?
+            }
+        };
+        self.complete_start(&vm, seconds, &mounts)
             .await
+            .map(|()| vm.to_local())
     }
 
-    /// The timeout counts from when the sandbox is usable. One that does not start is deleted.
-    async fn start_fork(
+    /// Returns the key of the new sandbox, which may not run yet.
+    async fn fork_sandbox_from(
         &self,
         caller: &Caller,
         id: &Name,
         (source, snapshot): (&Vm, &str),
-        mut sandbox: Box<Sandbox>,
-    ) -> Result<()> {
-        let seconds = sandbox.timeout_s;
-        sandbox.secret = super::random_token()?;
+        sandbox: Box<Sandbox>,
+    ) -> Result<Name> {
         let offshoot = Offshoot::new(
             source,
             snapshot,
@@ -97,13 +122,28 @@ impl Node {
         )?;
         let vm = offshoot.vm.spec.name.clone();
         self.check_room(&offshoot.vm)?;
-        self.fork_into(offshoot, &Options::default()).await?;
-        if let Err(error) = self.wait_for_agent(&vm).await {
-            self.purge_vm(vm, &Options::default()).await.ok();
+        self.fork_into(offshoot, &Options::default())
+            .await
+            .map(|()| vm)
+    }
+
+    /// The timeout counts from when the sandbox is usable. One that does not get there is deleted.
+    async fn complete_start(
+        &self,
+        vm: &Name,
+        seconds: u32,
+        mounts: &[(String, Name)],
+    ) -> Result<()> {
+        let started = async {
+            self.wait_for_agent(vm).await?;
+            self.mount_volumes(vm, mounts).await
+        };
+        if let Err(error) = started.await {
+            self.purge_vm(vm.clone(), &Options::default()).await.ok();
             return Err(error);
         }
         self.commit(SandboxChange::Timeout {
-            vm,
+            vm: vm.clone(),
             seconds,
             may_shorten: false,
         })
@@ -218,7 +258,7 @@ impl Node {
 
     pub async fn set_sandbox_egress(&self, vm: &Vm, egress: Egress) -> Result<()> {
         let mut definition = vm.definition();
-        definition.settings.egress = Some(isolated(egress)?);
+        definition.settings.egress = Some(self.isolated(egress)?);
         self.commit(VmChange::define(definition, Define::Change))
             .await?;
         self.enforced_egress(&vm.spec.name, &Options::default())
@@ -270,6 +310,21 @@ impl Node {
             })
     }
 
+    /// Denies the private ranges, except those that the admin allows and this policy does not deny.
+    fn isolated(&self, mut egress: Egress) -> Result<Box<Egress>> {
+        let overlap = |a: &Destination, b: &Destination| matches!((a, b), (Destination::Range(a), Destination::Range(b)) if a.contains(b) || b.contains(a));
+        for range in self.config.api.sandboxes.iter().flat_map(|it| &it.allow) {
+            if !egress.allow.contains(range) && !egress.deny.iter().any(|it| overlap(it, range)) {
+                egress.allow.push(range.clone());
+            }
+        }
+        egress.deny.push(Destination::Private);
+        egress
+            .check()
+            .map(|()| Box::new(egress))
+            .map_err(ApiError::invalid)
+    }
+
     /// An ID is random, so it needs no claim.
     fn key_in(&self, caller: &Caller, id: &Name) -> Name {
         self.cluster.known().look(|state| {
@@ -283,21 +338,7 @@ impl Node {
     }
 }
 
-/// The ID is a part of the sandbox's public URLs, so the seed must be secret.
-pub fn sandbox_id(seed: Option<&[u8]>) -> Name {
-    let hash = blake3::hash(seed.unwrap_or(&orchestrator_node::guest::random::<32>())).to_hex();
-    format!("s{}", &hash[..24]).parse().expect("a valid name")
-}
-
 /// A sandbox's token for this purpose.
 pub fn token(sandbox: &Sandbox, purpose: &str) -> String {
     blake3::Hash::from(blake3::derive_key(purpose, sandbox.secret.as_bytes())).to_string()
-}
-
-fn isolated(mut egress: Egress) -> Result<Box<Egress>> {
-    egress.deny.push(Destination::Private);
-    egress
-        .check()
-        .map(|()| Box::new(egress))
-        .map_err(ApiError::invalid)
 }

@@ -77,6 +77,7 @@ impl NodeParts {
                 .unwrap_or(Ipv4Addr::LOCALHOST.into()),
             consoles: orchestrator_service::Consoles::default(),
             operations: Operations::default(),
+            spares: orchestrator_node::spares::Spares::default(),
             name_locks: NameLocks::default(),
             overlay,
             pci,
@@ -98,6 +99,7 @@ pub(super) fn agent(node: &Node) -> Agent<Drivers, Volumes> {
         &node.config.data_dir,
     );
     agent.operations = node.operations.clone();
+    agent.spares = node.spares.clone();
     agent.guests = node.guests.clone();
     agent.overlay = node.overlay.clone();
     agent.uefi_firmware.clone_from(&node.config.uefi_firmware);

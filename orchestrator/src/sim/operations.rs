@@ -2,6 +2,8 @@
 //!
 //! Every request to the store takes the same time, and the crash moves through the operation in shorter steps than that.
 
+mod spares;
+
 use std::collections::BTreeSet;
 
 use blixard_api::definition::VmDefinition;

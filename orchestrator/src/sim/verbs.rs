@@ -147,6 +147,7 @@ async fn service(cluster: Cluster, here: Here, directory: &std::path::Path) -> S
         consoles: service::Consoles::default(),
         overlay: Default::default(),
         operations: Default::default(),
+        spares: Default::default(),
         name_locks: Default::default(),
         guests: Default::default(),
         pci: Default::default(),

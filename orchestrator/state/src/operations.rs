@@ -8,7 +8,7 @@
 //! `Finish` and `Abort` exclude each other, so an operation is never both adopted and undone. A record has only what the
 //! recovery needs.
 
-use blixard_api::model::{DiskSpec, Name, NodeId, VmSpec};
+use blixard_api::model::{DiskSpec, Generation, Name, NodeId, VmSpec};
 use blixard_api::storage::Backing;
 use blixard_api::volume::ExportName;
 use serde::{Deserialize, Serialize};
@@ -49,6 +49,9 @@ pub struct Operation {
     pub kind: OperationKind,
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_aborted: bool,
+    /// Reserved for the placement of a spare.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<Generation>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -56,6 +59,11 @@ pub struct Operation {
 pub enum OperationKind {
     /// Forks the volumes of a new VM, sandbox or template, or of a recovery point. Recovery purges them.
     Fork {
+        name: Name,
+        volumes: Vec<ForkedVolume>,
+    },
+    /// Keeps the volumes and the process of a sandbox ready until a client creates one. Recovery removes them.
+    Spare {
         name: Name,
         volumes: Vec<ForkedVolume>,
     },
@@ -120,6 +128,7 @@ impl OperationKind {
     pub fn subject(&self) -> &Name {
         match self {
             Self::Fork { name: subject, .. }
+            | Self::Spare { name: subject, .. }
             | Self::Snapshot { vm: subject, .. }
             | Self::TemporarySnapshot { vm: subject, .. }
             | Self::Rollback { vm: subject, .. }
@@ -135,7 +144,9 @@ impl OperationKind {
 
     pub fn forks(&self) -> &[ForkedVolume] {
         match self {
-            Self::Fork { volumes, .. } | Self::Rollback { forks: volumes, .. } => volumes,
+            Self::Fork { volumes, .. }
+            | Self::Spare { volumes, .. }
+            | Self::Rollback { forks: volumes, .. } => volumes,
             _ => &[],
         }
     }
@@ -143,6 +154,7 @@ impl OperationKind {
     pub fn verb(&self) -> &'static str {
         match self {
             Self::Fork { .. } => "fork",
+            Self::Spare { .. } => "spare sandbox",
             Self::Snapshot { .. } | Self::TemporarySnapshot { .. } => "snapshot",
             Self::Rollback { .. } => "rollback",
             Self::ChangeDisk { .. } => "disk change",
@@ -189,12 +201,15 @@ impl State {
                 if self.operations.len() >= OPERATIONS_MAX {
                     return Err(ResourceError::TooManyOperations(OPERATIONS_MAX).into());
                 }
+                let generation = matches!(kind, OperationKind::Spare { .. })
+                    .then(|| self.next_generation(at_ms));
                 self.operations.insert(
                     id.clone(),
                     Operation {
                         node: *node,
                         kind: kind.clone(),
                         is_aborted: false,
+                        generation,
                     },
                 );
             }
@@ -222,6 +237,12 @@ impl State {
         Ok(())
     }
 
+    /// The name and generation of each spare that a node has, or has yet to remove.
+    pub fn spares_on(&self, node: NodeId) -> impl Iterator<Item = (&Name, Generation)> {
+        let ours = self.operations.values().filter(move |it| it.node == node);
+        ours.filter_map(|it| Some((it.kind.subject(), it.generation?)))
+    }
+
     /// For a node that is lost or removed.
     pub(crate) fn abort_operations_of(&mut self, node: NodeId) {
         for operation in self.operations.values_mut().filter(|it| it.node == node) {
@@ -238,7 +259,7 @@ impl State {
         };
         let needs_disks = !matches!(
             operation.kind,
-            OperationKind::Fork { .. } | OperationKind::Import { .. }
+            OperationKind::Fork { .. } | OperationKind::Spare { .. } | OperationKind::Import { .. }
         );
         match self
             .vms

@@ -440,6 +440,17 @@ impl State {
         reason: Option<&str>,
         at_ms: u64,
     ) -> Result<(), Refused> {
+        self.place_as(name, (node, None), reason, at_ms)
+    }
+
+    /// Like [`Self::place`], with a generation that was reserved for a new VM.
+    fn place_as(
+        &mut self,
+        name: &Name,
+        (node, reserved): (NodeId, Option<Generation>),
+        reason: Option<&str>,
+        at_ms: u64,
+    ) -> Result<(), Refused> {
         let on = self.nodes.get(&node).ok_or(Refused::NoNode(node))?;
         let on = on.name.clone();
         let vm = self.vms.get(name);
@@ -449,7 +460,10 @@ impl State {
         }
         // No other node has touched the disks, so the old instance may continue under its old generation.
         let reclaimed = vm.evicted.filter(|it| it.node == node);
-        let generation = reclaimed.map_or_else(|| self.next_generation(at_ms), |it| it.generation);
+        let generation = reclaimed
+            .map(|it| it.generation)
+            .or(reserved)
+            .unwrap_or_else(|| self.next_generation(at_ms));
         let schema = self.schema;
         let vm = self.vm(name)?;
         vm.choose_devices(generation, schema);

@@ -25,7 +25,7 @@ s3_set() { curl -fsS -X POST "$S3_ENDPOINT/test-control/faults?$1" >/dev/null; }
 s3_counts() { curl -fsS "$S3_ENDPOINT/test-control/faults"; }
 
 # s3_trace TEXT COMMAND...: prints the command's `requests` and their `longest_chain`, as JSON.
-# Only keys that contain the text count.
+# Only keys that contain the text count. `TEXT!OTHER` leaves out those that also contain OTHER.
 s3_trace() {
     curl -fsS -X POST "$S3_ENDPOINT/test-control/trace?$1" >/dev/null &&
         "${@:2}" >&2 &&

@@ -12,8 +12,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import e2b
 from e2b import Sandbox, Volume
-from sandboxes import LIFETIME, equal, eventually, has_process, listed, output
+from sandboxes import LIFETIME, equal, eventually, has_process, listed, output, raises
 
 # The guests are emulated.
 SECONDS_MAX = 180
@@ -198,11 +199,9 @@ def volume_mount():
     with create(volume_mounts=mounts) as box:
         equal(append(box, "a"), ["a"])
     with create(volume_mounts=mounts) as box:
-        save_template(box)
+        with raises(e2b.SandboxException, "cannot be forked or saved"):
+            save_template(box)
         equal(append(box, "b"), ["a", "b"])
-    # A client that restores a snapshot passes the same mounts again.
-    with create(TEMPLATE, volume_mounts=mounts) as box:
-        equal(append(box, "c"), ["a", "b", "c"])
 
 
 if __name__ == "__main__":

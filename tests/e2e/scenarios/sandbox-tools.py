@@ -10,6 +10,7 @@ from functools import partial
 
 import e2b
 import e2b_code_interpreter
+from e2b import Sandbox
 from sandboxes import (
     LIFETIME,
     bash_cells,
@@ -170,9 +171,13 @@ def verbose_child(box):
 
 
 def home_volume():
-    mounts = {"/home/user": e2b.Volume.create("home")}
-    with e2b_code_interpreter.Sandbox.create(volume_mounts=mounts, **OPTIONS) as box:
-        cell(box, "import pathlib; pathlib.Path('note').write_text('kept')")
+    volume = e2b.Volume.create("home")
+    create = e2b_code_interpreter.Sandbox.create
+    with raises(e2b.SandboxException, "works in /home/user"):
+        create(volume_mounts={"/home/user": volume}, **OPTIONS)
+    with create(volume_mounts={"/home/user/data": volume}, **OPTIONS) as box:
+        cell(box, "import pathlib; pathlib.Path('data/note').write_text('kept')")
+    with Sandbox.create(volume_mounts={"/home/user": volume}, **OPTIONS) as box:
         equal(box.files.read("/home/user/note"), "kept")
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import e2b
 import e2b_code_interpreter
 import httpx
-from e2b import PtySize, Sandbox, SandboxQuery, Template
+from e2b import PtySize, Sandbox, SandboxQuery, Template, Volume
 
 LIFETIME = 3600
 
@@ -87,6 +87,15 @@ def get(*arguments):
 
 def create(options="{}"):
     print(Sandbox.create(**{"timeout": LIFETIME, **json.loads(options)}).sandbox_id)
+
+
+def first_command(template, *flags):
+    """With an idempotency key, a create takes no spare."""
+    key = os.urandom(8).hex() if "with-key" in flags else None
+    box = Sandbox.create(template, timeout=LIFETIME, idempotency_key=key)
+    equal(output(box, "echo $HOSTNAME"), box.sandbox_id)
+    if "keep" not in flags:
+        box.kill()
 
 
 def call(name, method, *arguments):
@@ -226,7 +235,7 @@ def access(name, viewer, outsider):
 
     rule = {"transform": {"headers": {"a": "b"}}}
     for word, options in {
-        "volume": {"volume_mounts": {"/data": "data"}},
+        "volume `data` was not found": {"volume_mounts": {"/data": "data"}},
         "mcp": {"mcp": {"time": {}}},
         "iam": {"iam": {"tokens": {"a": {"audience": "b", "token_type": "JWT-SVID"}}}},
         "rules": {"network": {"rules": {"one.test": [rule]}}},
@@ -289,6 +298,66 @@ def lifecycle():
     assert Sandbox.delete_snapshot(snapshot)
 
 
+def volumes(outsider):
+    volume = Volume.create("work")
+    with raises(e2b.VolumeException, "already exists"):
+        Volume.create("work")
+    equal([it.name for it in Volume.list()], ["work"])
+    equal(Volume.list(api_key=outsider), [])
+    with raises(e2b.VolumeException, "mount the volume"):
+        volume.read_file("/note")
+    options = {"timeout": LIFETIME, "volume_mounts": {"/data": volume}}
+    with raises(e2b.SandboxException, "was not found"):
+        Sandbox.create(api_key=outsider, **options)
+
+    box = Sandbox.create(**options, request_timeout=300)
+    equal(box.get_info().volume_mounts, [{"name": "work", "path": "/data"}])
+    box.commands.run("echo first >/data/note")
+    for copy in box.fork, box.create_snapshot:
+        with raises(e2b.SandboxException, "cannot be forked"):
+            copy()
+    box.pause()
+    with raises(e2b.SandboxException, "only one sandbox"):
+        Sandbox.create(**options)
+    with raises(e2b.VolumeException, "in use"):
+        Volume.destroy("work")
+    box.connect().commands.run("echo unsynced >>/data/note")
+    box.kill()
+
+    with Sandbox.create(**options, request_timeout=300) as box:
+        equal(box.files.read("/data/note"), "first\nunsynced\n")
+        box.commands.run("echo expired >/data/note")
+        box.set_timeout(1)
+        eventually(lambda: box.sandbox_id not in listed())
+    with Sandbox.create(**options, request_timeout=300) as box:
+        equal(box.files.read("/data/note"), "expired\n")
+    equal([Volume.destroy("work", request_timeout=300) for _ in range(2)], [True, False])
+
+
+def out_of_memory(name):
+    box = connect(name)
+    with raises(e2b.CommandExitException, "ran out of memory"):
+        box.commands.run("python3 -c 'all = [b\"x\" * 9**7 for _ in range(9**7)]'", timeout=300)
+    with raises(e2b.CommandExitException, "code 137"):
+        try:
+            box.commands.run("kill -9 $$")
+        except e2b.CommandExitException as error:
+            equal(error.stderr, "")
+            raise
+
+
+def private_image(reference):
+    def from_registry(password):
+        template = Template().from_image(reference, username="ada", password=password)
+        build(template.run_cmd("echo $VERSION >/tmp/built"), "private")
+
+    with raises(e2b.BuildException, "the username and the password"):
+        from_registry("wrong")
+    from_registry("open: sesame")
+    with Sandbox.create("private") as box:
+        equal(box.files.read("/tmp/built"), "private\n")
+
+
 def has_process(name):
     return subprocess.run(["pgrep", "-f", f"qemu.*{name}"], capture_output=True).stdout
 
@@ -313,7 +382,7 @@ def migration(name):
 
 
 def build(template, name, **options):
-    """Returns the number of cached steps."""
+    """Returns its log."""
     log = []
     try:
         Template.build(
@@ -326,7 +395,7 @@ def build(template, name, **options):
         )
     finally:
         print(*log, sep="\n", file=sys.stderr)
-    return sum("CACHED" in it.message for it in log)
+    return "\n".join(it.message for it in log)
 
 
 def build_server(page, **options):
@@ -343,10 +412,11 @@ def build_server(page, **options):
         .run_cmd("cat /proc/sys/kernel/random/uuid >$TARGET")
         .set_start_cmd("httpd -f -p 8000", e2b.wait_for_url("http://127.0.0.1:8000"))
     )
-    cached = build(template, "server", **options)
+    log = build(template, "server", **options)
+    assert "WARNING: building on the template `minimal` instead of e2bdev/base" in log
     with Sandbox.create("server") as box:
         equal(get(box, 8000), (200, page.encode()))
-        return cached, output(box, "cat before after").split()
+        return log.count("CACHED"), output(box, "cat before after").split()
 
 
 def templates():

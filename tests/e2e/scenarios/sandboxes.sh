@@ -13,7 +13,7 @@ NODE_CONFIG+=$'\n'"api.sandboxes = $PLAIN_HTTP"
 NODES=2 CHECKS=(commands files port detach access egress lifecycle expiry full_cluster npm)
 if [[ ${1:-} == long ]]; then
     NODES=3
-    CHECKS+=(auto_pause templates image_build registry interpreter websocket tls migration restart vm_egress function_egress quota leader_change node_loss)
+    CHECKS+=(auto_pause volumes out_of_memory cli templates image_build stages registry private_registry interpreter websocket tls migration restart vm_egress function_egress quota leader_change node_loss)
 fi
 # The scenario's own addresses, with the names one.test, *.two.test and private.test.
 ONE=198.51.100.1 TWO=203.0.113.1 PRIVATE=10.99.0.1
@@ -64,7 +64,9 @@ setup() {
     blixard cluster settings --memory-overcommit 300 --vcpus-per-cpu 50 >/dev/null
     ((NODES == 2)) || blixard network create app
     step 'the default template'
-    log_in
+    # The scenario reaches no registry, so the small template stands in for Debian.
+    log_in 2>notices
+    grep 'get .minimal. instead' notices
     BOX=$(sdk create)
 }
 
@@ -78,6 +80,7 @@ check_migration() { sdk migration "$BOX"; }
 check_lifecycle() { sdk lifecycle; }
 check_auto_pause() { sdk auto_pause; }
 check_templates() { sdk templates; }
+check_out_of_memory() { sdk out_of_memory "$BOX"; }
 check_interpreter() { sdk interpreter; }
 
 check_npm() {
@@ -85,6 +88,35 @@ check_npm() {
     cp "$SCENARIOS/sandboxes.mjs" .
     ln -sf "$BIN/../e2b/node_modules" .
     timeout 300 node sandboxes.mjs
+}
+
+check_volumes() {
+    blixard namespace create other
+    sdk volumes "$(blixard token create other --role operator --namespace other)"
+}
+
+# Without a terminal, and without its check for updates.
+e2b() { HOME=$WORK CI=1 NO_UPDATE_NOTIFIER=1 NO_COLOR=1 timeout 600 "$BIN/../e2b/cli/node_modules/.bin/e2b" "$@"; }
+
+check_cli() {
+    local box
+    mkdir tool
+    printf 'FROM sandbox\nRUN echo built >/built\n' >tool/Dockerfile
+    (cd tool && e2b template create tool --memory-mb 512 --cpu-count 1)
+    shows tool e2b template list
+    box=$(e2b sandbox create tool --detach | grep -oE 's[0-9a-f]{24}' | head -n 1)
+    shows "$box" e2b sandbox list
+    shows tool e2b sandbox info "$box"
+    prints built e2b sandbox exec "$box" cat /built
+    exits 3 e2b sandbox exec "$box" 'exit 3'
+    json_matches 'any(.logger == "cluster") and any(.message | contains("cat /built")) and any(.level | contains("ERROR"))' \
+        jq -s . <(e2b sandbox logs "$box" --format json)
+    eventually shows memUsed e2b sandbox metrics "$box" --format json
+    e2b sandbox pause "$box"
+    e2b sandbox resume "$box"
+    e2b sandbox kill "$box"
+    e2b template delete tool --yes
+    lacks tool e2b template list
 }
 
 check_detach() {
@@ -269,6 +301,48 @@ END
     "${build[@]}" --no-cache 2>&1 | exits 1 grep CACHED
     printf 'FROM sandbox\nRUN expr 6000 + 42; false\n' >site/Broken
     refuses 6042 blixard image build broken site -f site/Broken
+}
+
+check_stages() {
+    local box build=(blixard image build staged staged)
+    mkdir staged
+    echo source >staged/input
+    touch -d @1500000000 staged/input
+    cat >staged/Dockerfile <<'END'
+FROM sandbox AS tools
+WORKDIR /src
+FROM tools AS unused
+RUN false
+FROM tools AS build
+COPY input .
+RUN mkdir -p /out/lib && cp -p input /out/lib/kept && cat /proc/sys/kernel/random/uuid >/out/id && chown 1234:5 /out/id && ln -s out/id /link
+FROM sandbox
+COPY --from=build /out /app
+COPY --from=build --chown=user /link /src/inp* /copies/
+END
+    "${build[@]}"
+    "${build[@]}" 2>&1 | grep CACHED
+    box=$(sdk create '{"template": "staged"}')
+    prints '1500000000 1234:5 1000 1500000000' guest "$box" \
+        'cmp /app/id /copies/link; test ! -e /src -a ! -L /copies/link; echo $(stat -c %Y /app/lib/kept; stat -c %u:%g /app/id; stat -c "%u %Y" /copies/input)'
+    sdk call "$box" kill
+    printf 'FROM sandbox\nCOPY --from=sandbox /missing /\n' >staged/Broken
+    refuses 'the stage has no /missing' "${build[@]}" -f staged/Broken
+}
+
+# The node pulls the image, so the registry is on its loopback address.
+check_private_registry() {
+    rm -rf layout rootfs
+    add_programs bash
+    pack_image private.tar --config.env VERSION=private
+    /usr/bin/python3 -W ignore -c 'import crypt; print("ada:" + crypt.crypt("open: sesame", crypt.METHOD_BLOWFISH))' >htpasswd
+    printf 'version: 0.1\nstorage: { filesystem: { rootdirectory: %s } }\nhttp: { addr: "127.0.0.1:5001" }\nauth: { htpasswd: { realm: test, path: %s } }\n' \
+        "$WORK/private" "$WORK/htpasswd" >private.yml
+    on 1 docker-registry serve private.yml >private.log 2>&1 &
+    eventually on 1 skopeo copy --quiet --dest-tls-verify=false --dest-creds 'ada:open: sesame' oci-archive:private.tar docker://127.0.0.1:5001/private:1
+    blixard namespace create private
+    refuses 'whose images every namespace can use' via 1 sdk private_image 127.0.0.1:5001/private:1
+    E2B_API_KEY=$(blixard token create private --role operator --namespace private) via 1 sdk private_image 127.0.0.1:5001/private:1
 }
 
 check_registry() {

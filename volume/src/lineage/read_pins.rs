@@ -50,6 +50,26 @@ impl<W: World> Volume<W> {
         Box::pin(self.alone().pin_to_read(host)).await
     }
 
+    /// Like [`Self::pin_to_read`], without rereading the root. `owner` is the handle that publishes it, and so knows of each
+    /// change before its collector lists the pins.
+    pub async fn pin_beside(
+        &self,
+        owner: &Self,
+        host: &str,
+    ) -> Result<Option<ReadPin<W>>, VolumeError> {
+        let pin = ReadPin {
+            bucket: self.inner.bucket.clone(),
+            held: vec![Held {
+                key: self.put_read_pin(host).await?,
+                before: None,
+            }],
+        };
+        if self.is_held(&owner.inner.state.borrow().stored.root) {
+            return Ok(Some(pin));
+        }
+        pin.release().await.map(|()| None)
+    }
+
     /// Writes a new pin to reset the expiry. The old pin protects the cut in the meantime.
     pub async fn renew_read_pin(
         &self,

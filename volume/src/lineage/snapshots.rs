@@ -161,6 +161,17 @@ impl<W: World> Volume<W> {
     }
 }
 
+impl<W: World> Volume<W> {
+    /// Like [`Bucket::open_snapshot`], from the root as last read or published.
+    pub async fn open_snapshot(&self, snapshot: &str) -> Result<Option<Self>, VolumeError> {
+        let (name, stored) = (
+            self.inner.name.clone(),
+            self.inner.state.borrow().stored.clone(),
+        );
+        Box::pin(self.inner.bucket.snapshot_of(name, stored, snapshot)).await
+    }
+}
+
 impl<W: World> Bucket<W> {
     /// Opens a snapshot for reading. `None` if the current root has no snapshot of that name.
     pub async fn open_snapshot(

@@ -1,10 +1,12 @@
 //! `blixard doctor --self-test`: runs the commands that a user would, on a throwaway VM and function.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 
 use blixard_api::failover::NodeStatus;
+use blixard_api::operations::StartTrace;
 use hyper::Method;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
@@ -24,6 +26,9 @@ done
 /// In the guest's RAM, so only an instance that has kept its memory has it.
 const MARKER: &str = "/dev/self-test";
 
+/// In the order of a start.
+const PHASES: [&str; 5] = ["raft", "store", "hypervisor", "paging", "guest"];
+
 #[derive(Debug, Serialize)]
 struct Outcome {
     step: &'static str,
@@ -31,6 +36,9 @@ struct Outcome {
     result: &'static str,
     elapsed_ms: u128,
     note: String,
+    /// For a step that starts a guest: the time until its agent responded, by cause.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    phases_ms: BTreeMap<String, f64>,
 }
 
 struct SelfTest<'a> {
@@ -78,6 +86,11 @@ pub(super) async fn run(context: &Context) -> Ended {
     test.step("invoke it", &invoke, &name);
     test.step("invoke it again", &invoke, &name);
     test.clean_up(&name);
+    // An older node, and a token of one namespace, get no traces.
+    let traces: Result<Vec<StartTrace>, _> = context
+        .ask(Method::GET, &format!("/v1/starts?search={name}"), None)
+        .await;
+    test.add_phases(&traces.unwrap_or_default());
     test.report()
 }
 
@@ -103,6 +116,17 @@ impl SelfTest<'_> {
             "",
         );
         self.step("suspend", &["vm", "suspend", name], "");
+        let fork = &fork_of(name);
+        self.step(
+            "fork with memory",
+            &["vm", "fork", name, fork, "--with-memory"],
+            "",
+        );
+        self.step(
+            "check the fork",
+            &["vm", "exec", fork, "--", "cat", MARKER],
+            name,
+        );
         self.step("resume", &["vm", "start", name], "");
         self.step("check its memory", &read, name);
         if can_migrate {
@@ -133,7 +157,12 @@ impl SelfTest<'_> {
 
     fn clean_up(&mut self, name: &str) {
         let (started, mut problems) = (Instant::now(), Vec::new());
-        for (kind, options) in [("vm", &["--yes", "--purge"][..]), ("fn", &[])] {
+        let (fork, purge) = (fork_of(name), &["--yes", "--purge"][..]);
+        for (kind, name, options) in [
+            ("vm", &*fork, purge),
+            ("vm", name, purge),
+            ("fn", name, &[]),
+        ] {
             let exists = self
                 .blixard(&[kind, "list", "--json"])
                 .map_or(true, |it| it.contains(name));
@@ -182,7 +211,30 @@ impl SelfTest<'_> {
             result,
             elapsed_ms,
             note,
+            phases_ms: BTreeMap::new(),
         });
+    }
+
+    /// The newest trace comes first.
+    fn add_phases(&mut self, traces: &[StartTrace]) {
+        for (step, kind) in [
+            ("boot a VM", "boot"),
+            ("fork with memory", "fork"),
+            ("resume", "resume"),
+            ("invoke it", "function"),
+        ] {
+            let outcome = self
+                .outcomes
+                .iter_mut()
+                .find(|it| it.step == step && it.result == "ok");
+            if let Some((outcome, trace)) = outcome.zip(traces.iter().find(|it| it.kind == kind)) {
+                let phases = PHASES
+                    .iter()
+                    .filter_map(|name| Some(format!("{name} {:.0}", trace.phases_ms.get(*name)?)));
+                outcome.note = format!("{} ms", Vec::from_iter(phases).join(", "));
+                outcome.phases_ms.clone_from(&trace.phases_ms);
+            }
+        }
     }
 
     fn has_failed(&self) -> bool {
@@ -211,4 +263,8 @@ impl SelfTest<'_> {
             false => Ok(()),
         }
     }
+}
+
+fn fork_of(name: &str) -> String {
+    format!("{name}-fork")
 }

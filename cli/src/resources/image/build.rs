@@ -18,6 +18,9 @@ pub(crate) struct Build {
     /// [default: Dockerfile in the directory]
     #[arg(short, long, value_name = "DOCKERFILE")]
     file: Option<PathBuf>,
+    /// The stage to build [default: the last]
+    #[arg(long, value_name = "STAGE")]
+    target: Option<String>,
     /// Set an ARG. Repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = input::label)]
     build_arg: Vec<(String, String)>,
@@ -48,6 +51,7 @@ impl Build {
         (recipe.cpus, recipe.memory_mb, recipe.free_gb) = (self.cpus, self.memory, self.free_disk);
         (recipe.ready, recipe.allow, recipe.uncached_from) =
             (self.ready, self.allow, self.no_cache.then_some(0));
+        recipe.target = self.target;
         let (file, arguments) = (
             self.file
                 .unwrap_or_else(|| self.directory.join("Dockerfile")),

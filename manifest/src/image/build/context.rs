@@ -48,6 +48,7 @@ pub(super) fn pack(directory: &Path, source: &str) -> io::Result<(String, File)>
         let (mut header, name) = (tar::Header::new_gnu(), Path::new(".").join(name));
         header.set_metadata_in_mode(&metadata, tar::HeaderMode::Deterministic);
         header.set_mode(metadata.mode() & 0o7777);
+        header.set_mtime(metadata.mtime().try_into().unwrap_or(0));
         match metadata.file_type() {
             _ if !is_kept => continue,
             it if it.is_symlink() => archive.append_link(&mut header, name, path.read_link()?)?,
@@ -68,11 +69,37 @@ pub(super) fn pack(directory: &Path, source: &str) -> io::Result<(String, File)>
     }
     let mut file = archive.into_inner()?;
     file.rewind()?;
-    let digest = blake3::Hasher::new()
-        .update_reader(&file)?
-        .finalize()
-        .to_string();
+    let digest = digest_of(&file)?;
     file.rewind().map(|()| (digest, file))
+}
+
+/// Leaves out the times, so that a fresh checkout still finds the cached steps.
+fn digest_of(archive: &File) -> io::Result<String> {
+    let mut hasher = blake3::Hasher::new();
+    for entry in tar::Archive::new(archive).entries()? {
+        let entry = entry?;
+        let (kind, mode) = (
+            entry.header().entry_type().as_byte(),
+            entry.header().mode()?,
+        );
+        let about = serde_json::json!([
+            entry.path_bytes(),
+            entry.link_name_bytes(),
+            kind,
+            mode,
+            entry.size()
+        ]);
+        hasher
+            .update(about.to_string().as_bytes())
+            .update_reader(entry)?;
+    }
+    Ok(hasher.finalize().to_string())
+}
+
+/// As in Docker, such a source is optional.
+pub(super) fn is_unmatched_pattern(directory: &Path, source: &str) -> bool {
+    let matches = || matching(&directory.canonicalize()?, &relative(source));
+    source.contains(['*', '?', '[']) && matches().is_ok_and(|it| it.is_empty())
 }
 
 fn matching(root: &Path, source: &Path) -> io::Result<Vec<PathBuf>> {
@@ -153,7 +180,25 @@ mod tests {
         );
         assert_eq!(names[1..], ["a", "logs/keep"]);
         write("logs/x", "2");
-        assert_eq!(pack(directory.path(), ".").unwrap().0, digest);
+        let earlier = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000_000);
+        File::open(directory.path().join("a"))
+            .unwrap()
+            .set_modified(earlier)
+            .unwrap();
+        let (again, file) = pack(directory.path(), ".").unwrap();
+        assert_eq!(again, digest);
+        assert_eq!(
+            tar::Archive::new(file)
+                .entries()
+                .unwrap()
+                .nth(1)
+                .unwrap()
+                .unwrap()
+                .header()
+                .mtime()
+                .unwrap(),
+            1_000_000
+        );
         write("a", "2");
         assert_ne!(pack(directory.path(), ".").unwrap().0, digest);
         for source in [".env", "..", "b*"] {

@@ -1,109 +1,231 @@
-//! Translates a Dockerfile of one stage into steps. Pure.
+//! Translates a Dockerfile into stages of steps. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_api::sandbox::{Recipe, Step, expand};
+use blixard_api::sandbox::{Recipe, Stage, Step, expand};
 use parse_dockerfile::{
-    Command, Flag, HealthcheckArguments, Instruction, RunInstruction, Source, UnescapedString,
+    Command, Flag, FromInstruction, HealthcheckArguments, Instruction, RunInstruction, Source,
+    UnescapedString,
 };
 
 type Variables = BTreeMap<String, String>;
 
 struct Reader<'a> {
-    recipe: &'a mut Recipe,
-    /// The values that an `ARG` gets: from the user, and the defaults before `FROM`.
+    /// The values that an `ARG` gets: from the user, and the defaults before the first `FROM`.
     given: &'a Variables,
-    global: Variables,
+    global: Option<Variables>,
+    earlier: Vec<Draft>,
+    current: Draft,
+}
+
+/// A stage, with what a later `FROM` of it continues from.
+#[derive(Clone, Default)]
+struct Draft {
+    /// In lower case. An image that a `COPY --from` names is a stage too, but has no name or number.
+    names: Vec<String>,
+    stage: Stage,
     /// The variables so far, without those of the base image.
     known: Variables,
     shell: Vec<String>,
+    ready: Option<String>,
+    /// It continues an earlier stage, and has no `CMD` of its own yet.
+    inherits_cmd: bool,
 }
 
 pub(super) fn read(text: &str, given: &Variables, recipe: &mut Recipe) -> Result<(), String> {
     let text = text.replace("\r\n", "\n");
     let parsed = parse_dockerfile::parse(&text).map_err(|error| error.to_string())?;
-    if parsed.stages().count() > 1
-        || parsed
-            .parser_directives
-            .escape
-            .as_ref()
-            .is_some_and(|it| it.value.value != '\\')
+    if parsed
+        .parser_directives
+        .escape
+        .as_ref()
+        .is_some_and(|it| it.value.value != '\\')
     {
-        return Err(unsupported("several stages or another escape character"));
+        return Err(unsupported("another escape character"));
     }
     let mut reader = Reader {
-        recipe,
         given,
-        global: Variables::new(),
-        known: Variables::new(),
-        shell: vec!["/bin/sh".to_owned(), "-c".to_owned()],
+        global: None,
+        earlier: Vec::new(),
+        current: Draft::default(),
     };
-    parsed.instructions.iter().try_for_each(|it| reader.add(it))
+    parsed
+        .instructions
+        .iter()
+        .try_for_each(|it| reader.add(it))?;
+    reader.earlier.push(std::mem::take(&mut reader.current));
+    let last = match &recipe.target {
+        Some(name) => reader
+            .find(name)
+            .ok_or_else(|| format!("it has no stage `{name}`"))?,
+        None => reader.earlier.len() - 1,
+    };
+    recipe.ready = recipe.ready.take().or(reader.earlier[last].ready.take());
+    recipe.stages = needed_stages(reader.earlier, last);
+    let last = recipe.stages.pop().unwrap_or_default();
+    (recipe.from, recipe.steps) = (last.from, last.steps);
+    Ok(())
+}
+
+/// The stage `last`, after those that it needs files of. Their copies are renumbered.
+fn needed_stages(drafts: Vec<Draft>, last: usize) -> Vec<Stage> {
+    let mut needed = BTreeSet::from([last]);
+    for (index, draft) in drafts.iter().enumerate().rev() {
+        for step in &draft.stage.steps {
+            if let (Step::CopyFrom { stage, .. }, true) = (step, needed.contains(&index)) {
+                needed.insert(*stage);
+            }
+        }
+    }
+    let kept = drafts
+        .into_iter()
+        .enumerate()
+        .filter(|it| needed.contains(&it.0));
+    let mut stages = Vec::from_iter(kept.map(|it| it.1.stage));
+    for step in stages.iter_mut().flat_map(|it| &mut it.steps) {
+        if let Step::CopyFrom { stage, .. } = step {
+            *stage = needed.range(..*stage).count();
+        }
+    }
+    stages
 }
 
 impl Reader<'_> {
     fn add(&mut self, instruction: &Instruction<'_>) -> Result<(), String> {
-        let step =
-            match instruction {
-                Instruction::From(it) => {
-                    self.global = std::mem::take(&mut self.known);
-                    (self.recipe.from, self.recipe.steps) =
-                        (expand(&it.image.value, &self.global)?, Vec::new());
-                    refuse(it.options.iter().filter(|it| {
-                        it.value.as_ref().is_none_or(|it| it.value != "linux/amd64")
-                    }))?;
-                    // Without a directory, steps would run in the user's home.
-                    Step::Workdir(String::new())
+        let step = match instruction {
+            Instruction::From(it) => return self.begin_stage(it),
+            Instruction::Arg(it) => Step::Arg(
+                words(&it.arguments.value)?
+                    .iter()
+                    .filter_map(|it| self.argument(it))
+                    .collect(),
+            ),
+            Instruction::Env(it) => Step::Env(pairs(&it.arguments.value)?),
+            Instruction::Run(it) => Step::Run {
+                command: self.run(it)?,
+                user: None,
+            },
+            Instruction::Copy(it) => return self.copy(&it.options, &it.src, &it.dest),
+            Instruction::Add(it) if it.src.iter().all(is_plain_file) => {
+                return self.copy(&it.options, &it.src, &it.dest);
+            }
+            Instruction::Add(_) => return Err(unsupported("ADD of a URL or archive")),
+            Instruction::Workdir(it) => Step::Workdir(words(&it.arguments.value)?.join(" ")),
+            Instruction::User(it) => Step::User(words(&it.arguments.value)?.concat()),
+            Instruction::Cmd(it) => Step::Cmd(self.command(&it.arguments)),
+            Instruction::Entrypoint(it) => Step::Entrypoint(self.command(&it.arguments)),
+            Instruction::Shell(it) => {
+                self.current.shell = strings(&it.arguments);
+                return Ok(());
+            }
+            Instruction::Healthcheck(it) => {
+                if let HealthcheckArguments::Cmd { arguments, .. } = &it.arguments {
+                    let quoted = self
+                        .command(arguments)
+                        .into_iter()
+                        .map(|it| format!("'{}' ", it.replace('\'', r"'\''")));
+                    self.current.ready = Some(quoted.collect());
                 }
-                Instruction::Arg(it) => Step::Arg(
-                    words(&it.arguments.value)?
-                        .iter()
-                        .filter_map(|it| self.argument(it))
-                        .collect(),
-                ),
-                Instruction::Env(it) => Step::Env(pairs(&it.arguments.value)?),
-                Instruction::Run(it) => Step::Run {
-                    command: self.run(it)?,
-                    user: None,
-                },
-                Instruction::Copy(it) => return self.copy(&it.options, &it.src, &it.dest),
-                Instruction::Add(it) if it.src.iter().all(is_plain_file) => {
-                    return self.copy(&it.options, &it.src, &it.dest);
-                }
-                Instruction::Add(_) => return Err(unsupported("ADD of a URL or archive")),
-                Instruction::Workdir(it) => Step::Workdir(words(&it.arguments.value)?.join(" ")),
-                Instruction::User(it) => Step::User(words(&it.arguments.value)?.concat()),
-                Instruction::Cmd(it) => Step::Cmd(self.command(&it.arguments)),
-                Instruction::Entrypoint(it) => Step::Entrypoint(self.command(&it.arguments)),
-                Instruction::Shell(it) => {
-                    self.shell = strings(&it.arguments);
-                    return Ok(());
-                }
-                Instruction::Healthcheck(it) => {
-                    if let HealthcheckArguments::Cmd { arguments, .. } = &it.arguments {
-                        let quoted = self
-                            .command(arguments)
-                            .into_iter()
-                            .map(|it| format!("'{}' ", it.replace('\'', r"'\''")));
-                        self.recipe.ready.get_or_insert(quoted.collect());
-                    }
-                    return Ok(());
-                }
-                Instruction::Stopsignal(it) => Step::StopSignal(it.arguments.value.to_string()),
-                // These only describe the image.
-                Instruction::Expose(_)
-                | Instruction::Label(_)
-                | Instruction::Maintainer(_)
-                | Instruction::Volume(_) => return Ok(()),
-                _ => return Err(unsupported("ONBUILD")),
-            };
+                return Ok(());
+            }
+            Instruction::Stopsignal(it) => Step::StopSignal(it.arguments.value.to_string()),
+            // These only describe the image.
+            Instruction::Expose(_)
+            | Instruction::Label(_)
+            | Instruction::Maintainer(_)
+            | Instruction::Volume(_) => return Ok(()),
+            _ => return Err(unsupported("ONBUILD")),
+        };
         if let Step::Arg(pairs) | Step::Env(pairs) = &step {
             for (key, value) in pairs {
-                self.known.insert(key.clone(), expand(value, &self.known)?);
+                self.current
+                    .known
+                    .insert(key.clone(), expand(value, &self.current.known)?);
             }
         }
-        self.recipe.steps.push(step);
+        // A new entrypoint drops the arguments that were meant for the old one.
+        if matches!(step, Step::Cmd(_) | Step::Entrypoint(_))
+            && std::mem::take(&mut self.current.inherits_cmd)
+        {
+            self.current.stage.steps.push(Step::Cmd(Vec::new()));
+        }
+        self.current.stage.steps.push(step);
         Ok(())
+    }
+
+    /// A stage that starts from an earlier one repeats its steps, which the build then finds in its cache.
+    fn begin_stage(&mut self, from: &FromInstruction<'_>) -> Result<(), String> {
+        let is_native = |flag: &&Flag<'_>| {
+            let platform = flag
+                .value
+                .as_ref()
+                .map(|it| it.value.trim_matches(['$', '{', '}']));
+            flag.name.value == "platform"
+                && matches!(
+                    platform,
+                    Some("linux/amd64" | "BUILDPLATFORM" | "TARGETPLATFORM")
+                )
+        };
+        refuse(from.options.iter().filter(|it| !is_native(it)))?;
+        let previous = std::mem::take(&mut self.current);
+        match self.global {
+            Some(_) => self.earlier.push(previous),
+            None => self.global = Some(previous.known),
+        }
+        let image = expand(&from.image.value, self.global.get_or_insert_default())?;
+        match self.find(&image) {
+            Some(parent) => {
+                self.current = Draft {
+                    inherits_cmd: true,
+                    ..self.earlier[parent].clone()
+                }
+            }
+            None => {
+                self.current.shell = vec!["/bin/sh".to_owned(), "-c".to_owned()];
+                // Without a directory, steps would run in the user's home.
+                (self.current.stage.from, self.current.stage.steps) =
+                    (image, vec![Step::Workdir(String::new())]);
+            }
+        }
+        let number = self
+            .earlier
+            .iter()
+            .filter(|it| !it.names.is_empty())
+            .count()
+            .to_string();
+        self.current.names = [number]
+            .into_iter()
+            .chain(from.as_.as_ref().map(|it| it.1.value.to_lowercase()))
+            .collect();
+        Ok(())
+    }
+
+    fn find(&self, name: &str) -> Option<usize> {
+        self.earlier
+            .iter()
+            .rposition(|it| it.names.contains(&name.to_lowercase()))
+    }
+
+    /// The stage of a `COPY --from`, which may also name an image.
+    fn source_stage(&mut self, name: &str) -> Result<usize, String> {
+        let name = expand(name, &self.current.known)?;
+        if self.current.names.contains(&name.to_lowercase()) {
+            return Err(format!(
+                "COPY --from={name} names its own stage; name an earlier one"
+            ));
+        }
+        let image = || {
+            self.earlier
+                .iter()
+                .position(|it| it.names.is_empty() && it.stage.from == name)
+        };
+        if let Some(found) = self.find(&name).or_else(image) {
+            return Ok(found);
+        }
+        let mut draft = Draft::default();
+        draft.stage.from = name;
+        self.earlier.push(draft);
+        Ok(self.earlier.len() - 1)
     }
 
     fn argument(&self, word: &str) -> Option<(String, String)> {
@@ -115,7 +237,7 @@ impl Reader<'_> {
             name.to_owned(),
             literal(self.given)
                 .or(default)
-                .or_else(|| literal(&self.global))?,
+                .or_else(|| literal(self.global.as_ref()?))?,
         ))
     }
 
@@ -126,7 +248,7 @@ impl Reader<'_> {
             ([script], Command::Shell(rest))
                 if rest.value.trim().is_empty() && !script.value.starts_with("#!") =>
             {
-                Ok([self.shell.clone(), vec![script.value.to_string()]].concat())
+                Ok([self.current.shell.clone(), vec![script.value.to_string()]].concat())
             }
             _ => Err(unsupported(
                 "a here-document other than a plain `RUN <<EOF`",
@@ -142,7 +264,7 @@ impl Reader<'_> {
                     .lines()
                     .filter(|it| !it.trim_start().starts_with('#'));
                 [
-                    self.shell.clone(),
+                    self.current.shell.clone(),
                     vec![
                         lines
                             .map(|it| it.trim_end().strip_suffix('\\').unwrap_or(it))
@@ -165,7 +287,7 @@ impl Reader<'_> {
         refuse(
             options
                 .iter()
-                .filter(|it| !["chown", "chmod", "link"].contains(&&*it.name.value)),
+                .filter(|it| !["chown", "chmod", "link", "from"].contains(&&*it.name.value)),
         )?;
         let option = |name| {
             Some(
@@ -178,20 +300,35 @@ impl Reader<'_> {
                     .to_string(),
             )
         };
+        let stage = option("from")
+            .map(|it| self.source_stage(&it))
+            .transpose()?;
         for source in sources {
             let Source::Path(source) = source else {
                 return Err(unsupported("COPY of a here-document"));
             };
-            self.recipe.steps.push(Step::Copy {
-                digest: String::new(),
-                source: expand(source.value.trim_matches('"'), &self.known)?,
-                target: format!(
-                    "{}{}",
-                    target.value.trim_matches('"'),
-                    if sources.len() > 1 { "/" } else { "" }
-                ),
-                owner: option("chown").unwrap_or_else(|| "0:0".to_owned()),
-                mode: option("chmod").unwrap_or_default(),
+            let source = expand(source.value.trim_matches('"'), &self.current.known)?;
+            let target = format!(
+                "{}{}",
+                target.value.trim_matches('"'),
+                if sources.len() > 1 { "/" } else { "" }
+            );
+            let (owner, mode) = (option("chown"), option("chmod").unwrap_or_default());
+            self.current.stage.steps.push(match stage {
+                Some(stage) => Step::CopyFrom {
+                    stage,
+                    source,
+                    target,
+                    owner,
+                    mode,
+                },
+                None => Step::Copy {
+                    digest: String::new(),
+                    source,
+                    target,
+                    owner: owner.unwrap_or_else(|| "0:0".to_owned()),
+                    mode,
+                },
             });
         }
         Ok(())
@@ -287,11 +424,39 @@ mod tests {
     }
 
     #[test]
+    fn only_the_stages_that_the_last_one_copies_from_are_built() {
+        let text = "FROM go AS Tools\nENV A=1\nFROM unused AS test\nRUN false\nFROM tools AS build\nRUN make\n\
+            FROM debian\nCOPY --from=2 /out /bin/\nCOPY --from=uv:1 --chown=web /uv /bin/";
+        let recipe = recipe(text).unwrap();
+        let stages = Vec::from_iter(
+            recipe
+                .stages
+                .iter()
+                .map(|it| (it.from.as_str(), it.steps.len())),
+        );
+        assert_eq!(
+            (&stages[..], &*recipe.from),
+            (&[("go", 3), ("uv:1", 0)][..], "debian")
+        );
+        let copies = serde_json::json!(recipe.steps[1..]);
+        let field = |name: &str| [0, 1].map(|at| copies[at]["copy_from"][name].to_string());
+        assert_eq!(
+            [field("stage"), field("owner")],
+            [["0", "1"], ["null", "\"web\""]]
+        );
+
+        let mut early = Recipe::default();
+        early.target = Some("test".to_owned());
+        read(text, &Variables::new(), &mut early).unwrap();
+        assert_eq!((&*early.from, early.stages.len()), ("unused", 0));
+    }
+
+    #[test]
     fn an_unsupported_feature_is_named() {
         for (line, named) in [
-            ("FROM b", "several stages"),
+            ("FROM --platform=linux/arm64 b", "--platform"),
             ("RUN --mount=type=secret a", "--mount"),
-            ("COPY --from=b a b", "--from"),
+            ("COPY --from=0 a b", "its own stage"),
             ("ADD a.tar.gz /", "archive"),
         ] {
             assert!(

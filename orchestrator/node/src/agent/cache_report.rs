@@ -1,6 +1,6 @@
 //! Tells the leader how much of each volume this node has cached.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blixard_api::model::NodeId;
@@ -75,7 +75,10 @@ fn versions(state: &State, me: NodeId, volumes: &[CachedVolume]) -> BTreeMap<Str
             .owner(&disk)
             .filter(|_| state.export(&disk).as_str() == export)
     };
+    let unfinished = state.operations.values().flat_map(|it| it.kind.forks());
+    let unfinished = BTreeSet::from_iter(unfinished.map(|it| String::from(state.export(&it.name))));
     let version = |name: &str| match owner(name) {
+        None if unfinished.contains(name) => None,
         None => Some(Version::Unused),
         Some(vm) if vm.disks_are_on() == Some(me) => None,
         Some(Vm {

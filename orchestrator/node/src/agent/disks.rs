@@ -57,7 +57,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     .cluster
                     .known()
                     .look(|state| state.volumes.contains_key(&disk.name));
-            if !vm.made.contains(&disk.name) && !is_volume {
+            // The disks of a fork with memory were made with it.
+            let is_forked = vm.memory.is_some() && vm.created.contains(&disk.name);
+            if !vm.made.contains(&disk.name) && !is_volume && !is_forked {
                 self.provision(vm, disk, generation).await?;
             }
             if !vm.made.contains(&disk.name) && vm.outlives_it(disk) {

@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use blixard_api::image::{Image, Part};
+use futures_util::future::OptionFuture;
 
 use super::{Agent, StepError};
 use crate::operations::Operations;
@@ -19,18 +20,41 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     pub(super) async fn with_images(&self, vm: &Vm) -> Result<Box<Vm>, StepError> {
         let mut resolved = Box::new(vm.clone());
         resolved.spec.disks = vm.resolved_disks().collect();
-        let image = self.cluster.known().look(|state| {
-            state
-                .image(vm.images.get(&vm.spec.disks.first()?.name)?)
-                .cloned()
-        });
-        if let Some(image) = image.filter(|_| vm.spec.kernel.is_none()) {
+        if let Some(image) = self.boot_image(vm) {
             resolved.guest.settings.firmware = vm.guest.settings.firmware.or(image.firmware);
-            resolved.spec.kernel = self.fetch(&image, Part::Kernel).await?;
-            resolved.spec.initrd = self.fetch(&image, Part::Initrd).await?;
+            // VMs that start together wait for one download.
+            let _permit =
+                OptionFuture::from((!self.has_boot_files(vm)).then(|| self.fetching.acquire()))
+                    .await;
+            let (kernel, initrd) = tokio::join!(
+                self.fetch(&image, Part::Kernel),
+                self.fetch(&image, Part::Initrd)
+            );
+            (resolved.spec.kernel, resolved.spec.initrd) = (kernel?, initrd?);
             resolved.spec.command_line = format!("{} {}", image.command_line, vm.spec.command_line);
         }
         Ok(resolved)
+    }
+
+    /// Whether [`Self::with_images`] has nothing to download.
+    pub(super) fn has_boot_files(&self, vm: &Vm) -> bool {
+        self.boot_image(vm).is_none_or(|image| {
+            [Part::Kernel, Part::Initrd]
+                .into_iter()
+                .all(|it| !image.parts.contains_key(&it) || self.path_of(&image, it).exists())
+        })
+    }
+
+    fn boot_image(&self, vm: &Vm) -> Option<Image> {
+        let id = vm
+            .images
+            .get(&vm.spec.disks.first()?.name)
+            .filter(|_| vm.spec.kernel.is_none())?;
+        self.cluster.known().look(|state| state.image(id).cloned())
+    }
+
+    fn path_of(&self, image: &Image, part: Part) -> PathBuf {
+        self.images_dir.join(format!("{}.{part}", image.id))
     }
 
     /// The image whose disk is this export.
@@ -45,12 +69,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let Some(content) = image.parts.get(&part) else {
             return Ok(None);
         };
-        let path = self.images_dir.join(format!("{}.{part}", image.id));
-        if path.exists() {
-            return Ok(Some(path));
-        }
-        // VMs that start together wait for one download.
-        let _permit = self.fetching.acquire().await;
+        let path = self.path_of(image, part);
         if !path.exists() {
             let mut data = Vec::new();
             images::read(&self.disks, &image.id, part, content, &mut data).await?;
@@ -79,7 +98,7 @@ fn save(path: &Path, data: &[u8], sha256: &str) -> io::Result<()> {
             "its checksum is wrong; import the image again",
         ));
     }
-    let partial = path.with_extension("partial");
+    let partial = path.with_added_extension("partial");
     let mut file = std::fs::File::create(&partial)?;
     file.write_all(data)?;
     file.sync_all()?;

@@ -11,9 +11,9 @@ use super::StepError;
 use crate::storage::{DiskError, Storage};
 use orchestrator_cluster::raft::Cluster;
 use orchestrator_state::Memory;
-use orchestrator_vmm::memory::Paging;
 use orchestrator_vmm::memory::image;
 use orchestrator_vmm::memory::image::{Header, SNAPSHOT_PREFIX, STATE_AT};
+use orchestrator_vmm::memory::{PAGE_BYTES, Paging};
 use orchestrator_vmm::{Hypervisor, HypervisorError, VmInstance};
 
 /// Buffer size between the hypervisor and the volume.
@@ -22,6 +22,11 @@ pub(super) const PIPE_BYTES: usize = 1 << 20;
 const SEND_TIME: Duration = Duration::from_secs(1);
 /// Extra volume space for overhead such as device state. Unwritten space costs nothing.
 const MORE_MB: u64 = 512;
+/// The first read of a volume. It usually has the whole device state, which saves a round trip to the store.
+const HEAD_BYTES: u64 = 1 << 20;
+
+/// The header and device state of a memory image, or `None` for a hypervisor's own stream.
+pub(crate) type SavedImage = Option<(Header, Vec<u8>)>;
 
 pub(crate) struct MemoryVolume<'a, D> {
     pub name: Name,
@@ -106,6 +111,7 @@ impl<'a, D: Storage> MemoryVolume<'a, D> {
         hypervisor: &impl Hypervisor,
         instance: &VmInstance,
         paging: &Paging,
+        hot: &[u32],
     ) -> Result<(u64, Option<Header>), StepError> {
         if let Paging::Stream(_) = paging {
             let (theirs, ours) = tokio::io::duplex(PIPE_BYTES);
@@ -123,7 +129,7 @@ impl<'a, D: Storage> MemoryVolume<'a, D> {
         self.disks
             .patch(
                 &self.name,
-                image::writes(header, capture, *paging != Paging::Anonymous),
+                image::writes(header, capture, *paging != Paging::Anonymous, hot),
             )
             .await?;
         Ok((self.vm.memory_mb << 20, Some(header)))
@@ -153,19 +159,29 @@ impl<'a, D: Storage> MemoryVolume<'a, D> {
             .map_err(|it| self.failed(&it))
     }
 
-    /// The header and device state, or `None` for a stream.
-    pub(super) async fn read_image(&self) -> Result<Option<(Header, Vec<u8>)>, StepError> {
-        let (mut page, mut all) = (Vec::new(), Vec::new());
-        self.disks.read(&self.name, STATE_AT, &mut page).await?;
-        let Some(header) = Header::parse(&page).map_err(HypervisorError::from)? else {
+    /// Reads an open volume's image, and makes sure that it has the snapshot that guests map.
+    pub(super) async fn sealed_image(&self) -> Result<SavedImage, StepError> {
+        let (mut head, mut all) = (Vec::new(), Vec::new());
+        self.disks.read(&self.name, HEAD_BYTES, &mut head).await?;
+        let Some(header) = Header::parse(&head).map_err(HypervisorError::from)? else {
             return Ok(None);
         };
-        self.disks
-            .read(&self.name, STATE_AT + header.state_bytes, &mut all)
-            .await?;
-        let state = all.strip_prefix(&page[..]).ok_or_else(|| {
+        let (start, end) = (
+            PAGE_BYTES as usize,
+            usize::try_from(STATE_AT + header.state_bytes).unwrap_or(usize::MAX),
+        );
+        if end > head.len() {
+            self.disks
+                .read(&self.name, STATE_AT + header.state_bytes, &mut all)
+                .await?;
+        }
+        let state = head
+            .get(start..end)
+            .or_else(|| all.get(start..end).filter(|_| all.starts_with(&head)));
+        let state = state.ok_or_else(|| {
             HypervisorError("the saved memory changed while it was read".to_owned())
         })?;
+        self.seal(&header).await?;
         Ok(Some((header, state.to_vec())))
     }
 

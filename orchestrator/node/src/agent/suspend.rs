@@ -15,11 +15,12 @@ use std::time::Duration;
 use blixard_api::model::{Generation, Name};
 use futures_util::future::join;
 
-use super::memory_volume::{self, MemoryVolume, PIPE_BYTES};
+use super::memory_volume::{self, MemoryVolume, PIPE_BYTES, SavedImage};
 use super::{Agent, StepError};
 use crate::storage::DiskError;
 use crate::storage::Storage;
 use orchestrator_cluster::raft::AskError;
+use orchestrator_runtime::start_trace::{Phase, Trace};
 use orchestrator_state::{Found, LiveChange, Memory, Refused, State, Vm, VmChange, Wanted};
 use orchestrator_vmm::memory::Paging;
 use orchestrator_vmm::{Hypervisor, HypervisorError, Status, VmInstance};
@@ -108,10 +109,13 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         // The disks may be forked, backed up or kept without this memory.
         self.guests.sync(&self.cluster, vm).await;
         // Publish most disk data while the VM still runs.
-        self.drain(vm).await?;
+        let (drained, hot) = tokio::join!(self.drain(vm), self.guests.hot_memory(vm, &paging));
+        drained?;
         // Pause first, or the transfer might never converge for a guest that keeps dirtying memory.
         self.hypervisor.pause(machine).await?;
-        let (bytes, header) = volume.write(&self.hypervisor, machine, &paging).await?;
+        let (bytes, header) = volume
+            .write(&self.hypervisor, machine, &paging, &hot)
+            .await?;
         self.disks.drain(&volume.name).await?;
         if let Some(header) = header {
             volume.seal(&header).await?;
@@ -143,9 +147,10 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     pub(super) async fn recall(
         &self,
         vm: &Vm,
-        memory: &Memory,
+        (memory, image): (&Memory, Option<SavedImage>),
         generation: Generation,
         opened: &Cuts,
+        trace: &mut Trace,
     ) -> Result<bool, StepError> {
         let is_same = |(disk, cut): (&Name, &Option<u64>)| cut.as_ref() == memory.cuts.get(disk);
         if !opened.iter().all(is_same) || opened.len() != memory.cuts.len() {
@@ -173,7 +178,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             generation,
             status: Status::Incoming,
         };
-        let loaded = self.load_patiently(vm, &machine, memory).await;
+        let loaded = self.load_patiently(vm, &machine, memory, image).await;
         if let Err(error) = loaded {
             self.hypervisor.end(&machine).await.ok();
             return match error {
@@ -196,19 +201,32 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 error => Err(error),
             };
         }
+        self.resume_loaded(vm, &machine, trace).await
+    }
+
+    /// Consumes the saved memory that a paused instance has loaded, and resumes it. Returns false if the VM must boot instead.
+    pub(super) async fn resume_loaded(
+        &self,
+        vm: &Vm,
+        machine: &VmInstance,
+        trace: &mut Trace,
+    ) -> Result<bool, StepError> {
+        let generation = machine.generation;
+        trace.mark(Phase::Hypervisor);
         // Loading is slow, so recheck ownership. Until consumed, the saved memory stays usable on any node, even if
         // this process or node fails.
         self.still_ours()?;
         // If the outcome is unknown, the next agent pass resolves it: a paused VM resumes unless its saved memory is
         // still unconsumed.
         if !self.use_up(vm, generation).await? {
-            self.hypervisor.end(&machine).await.ok();
+            self.hypervisor.end(machine).await.ok();
             let why = "an earlier resume already used its saved memory";
             return Ok(self.must_boot(vm, generation, why).await);
         }
 
+        trace.mark(Phase::Raft);
         self.still_ours()?;
-        self.hypervisor.resume(&machine).await?;
+        self.hypervisor.resume(machine).await?;
         Ok(true)
     }
 
@@ -277,10 +295,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         vm: &Vm,
         machine: &VmInstance,
         memory: &Memory,
+        mut image: Option<SavedImage>,
     ) -> Result<(), StepError> {
         let mut pause = LOAD_PAUSE;
         for attempt in 1..LOADS_MAX {
-            match self.load(vm, machine, memory).await {
+            match self.load(vm, machine, memory, image.take()).await {
                 Ok(()) => return Ok(()),
                 // Another node may do better, or the user no longer waits.
                 Err(error)
@@ -299,21 +318,47 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             self.still_ours()?;
             pause *= 2;
         }
-        self.load(vm, machine, memory).await
+        self.load(vm, machine, memory, None).await
     }
 
-    async fn load(&self, vm: &Vm, machine: &VmInstance, memory: &Memory) -> Result<(), StepError> {
-        let name = vm.spec.name.of_memory();
-        self.open_disk(vm, &name, machine.generation).await?;
-        let volume = MemoryVolume::of(&self.disks, &vm.spec);
-        if let Some((header, state)) = volume.read_image().await? {
-            volume.seal(&header).await?;
-            self.start_incoming(vm, machine.generation, Some(header))
-                .await?;
+    /// `opened` is the result of an earlier [`Self::open_image`].
+    async fn load(
+        &self,
+        vm: &Vm,
+        machine: &VmInstance,
+        memory: &Memory,
+        opened: Option<SavedImage>,
+    ) -> Result<(), StepError> {
+        let image = match opened {
+            Some(image) => image,
+            None => self.open_image(vm, machine.generation).await?,
+        };
+        self.start_incoming(vm, machine.generation, image.as_ref().map(|it| it.0))
+            .await?;
+        self.load_memory(machine, memory, &image).await
+    }
+
+    pub(super) async fn open_image(
+        &self,
+        vm: &Vm,
+        generation: Generation,
+    ) -> Result<SavedImage, StepError> {
+        self.open_disk(vm, &vm.spec.name.of_memory(), generation)
+            .await?;
+        MemoryVolume::of(&self.disks, &vm.spec).sealed_image().await
+    }
+
+    /// Gives a waiting instance the device state of the image that it has mapped, or else the whole stream.
+    pub(super) async fn load_memory(
+        &self,
+        machine: &VmInstance,
+        memory: &Memory,
+        image: &SavedImage,
+    ) -> Result<(), StepError> {
+        if let Some((_, state)) = image {
             return Ok(self.hypervisor.recall(machine, &state[..]).await?);
         }
-        self.start_incoming(vm, machine.generation, None).await?;
-        let (theirs, ours) = tokio::io::duplex(PIPE_BYTES);
+        let (name, (theirs, ours)) = (machine.name.of_memory(), tokio::io::duplex(PIPE_BYTES));
         let read = self.disks.read(&name, memory.bytes, theirs);
         let (read, runs) = join(read, self.hypervisor.recall(machine, ours)).await;
         if let Err(error) = runs {

@@ -74,6 +74,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     .get(name)
                     .is_some_and(|it| handled.get(name) != Some(it))
             };
+            for (spare, _) in state.spares_on(self.cluster.me) {
+                names.remove(spare);
+            }
             names.retain(|name| {
                 state.vms.get(name).is_none_or(|vm| {
                     is_reused(name)
@@ -122,6 +125,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let mut unused: BTreeSet<Name> = names.chain(saved).collect();
         self.cluster.known().look(|state| {
             unused.retain(|it| !is_used(state, it));
+            for volume in state.operations.values().flat_map(|it| it.kind.forks()) {
+                unused.remove(&state.export(&volume.name));
+            }
             for disk in state.archive.held.values().flat_map(|it| &it.saved.disks) {
                 unused.remove(&*disk.export);
             }

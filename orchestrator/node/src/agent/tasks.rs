@@ -2,7 +2,7 @@
 //!
 //! Each takes the place of its VM's next step. So nothing else pauses, resumes or stops that VM meanwhile.
 
-mod fork;
+pub(super) mod fork;
 mod recovery;
 mod rollback;
 mod snapshot;

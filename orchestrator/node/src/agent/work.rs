@@ -156,6 +156,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         });
         for vm in vms {
             let (name, actual) = (vm.spec.name.clone(), by_name.get(&vm.spec.name).copied());
+            let actual = actual.filter(|it| !self.spares.awaits_start(&vm, it));
             let memory = seen.vms.entry(name.clone()).or_default();
             memory.observe(&vm, actual);
             if let Some(step) = self.next_step(&vm, actual, memory, held_for) {

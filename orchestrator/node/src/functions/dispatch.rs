@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::pool::{Lease, Place, Pool};
 use super::{Event, Functions, InvokeError, Reply, lock, placement};
 use orchestrator_cluster::raft::AskError;
+use orchestrator_runtime::start_trace::{Phase, Trace};
 use orchestrator_state::{Change, State};
 
 /// An invocation that has waited this long for an instance is throttled.
@@ -163,11 +164,24 @@ impl Functions {
                 .look(|state| self.next_step(state, pool, name, version, scope))?
             {
                 Step::Run(lease) => return Ok(lease),
-                Step::Grow(command) => match self.cluster.commit(None, *command).await {
-                    Ok(done) => self.catch_up(done.revision).await,
-                    Err(AskError::Refused(_)) => drop(self.cluster.current().await),
-                    Err(error) => return Err(InvokeError::NotStarted(error.to_string())),
-                },
+                Step::Grow(command) => {
+                    match (Trace::begin(), self.cluster.commit(None, *command).await) {
+                        (mut trace, Ok(done)) => {
+                            self.catch_up(done.revision).await;
+                            trace.mark(Phase::Raft);
+                            // The grant may be for another node, which then begins its own trace.
+                            if self.cluster.known().look(|state| {
+                                state
+                                    .function(name)
+                                    .is_ok_and(|it| it.grants.contains_key(&self.cluster.me))
+                            }) {
+                                trace.hand_over(version.id.as_str());
+                            }
+                        }
+                        (_, Err(AskError::Refused(_))) => drop(self.cluster.current().await),
+                        (_, Err(error)) => return Err(InvokeError::NotStarted(error.to_string())),
+                    }
+                }
                 Step::Wait => tokio::select! {
                     biased;
                     () = pool.freed.notified() => {}

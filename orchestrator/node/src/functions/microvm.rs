@@ -25,6 +25,7 @@ use crate::guest::{Link, Session, random};
 use crate::storage::GlideFs;
 use orchestrator_network::{Membership, Overlay, egress};
 use orchestrator_runtime::clock::now_ms;
+use orchestrator_runtime::start_trace::{Phase, Trace};
 use orchestrator_runtime::tasks::Task;
 
 pub use build::{Built, Recipe};
@@ -111,6 +112,7 @@ impl MicroVms {
         snapshot: &snapshots::Snapshot,
         network: &egress::Instance,
         setup: &Setup,
+        mut trace: Trace,
     ) -> io::Result<Started> {
         let restored = self.cloner.restore(
             &version.platform,
@@ -119,7 +121,15 @@ impl MicroVms {
             |user| self.join(network, user),
         );
         let (vm, port, membership) = timeout(START_WAIT_MAX, restored).await??;
+        trace.mark(Phase::Hypervisor);
+        let before = self.snapshots.waited(snapshot);
         let (link, connection) = connect(port, START_WAIT_MAX).await?;
+        trace.mark(Phase::Guest);
+        trace.finish(
+            network.function.as_str(),
+            "function",
+            self.snapshots.waited(snapshot).saturating_sub(before),
+        );
         // The guest's own configuration already specifies the runtime's process.
         let init = setup.needs_init.then(|| Request::StartFunction {
             process: Process::default(),
@@ -158,14 +168,19 @@ impl Driver for MicroVms {
         setup: Setup,
     ) -> BoxFuture<'a, io::Result<Box<dyn Instance>>> {
         Box::pin(async move {
+            let mut trace = Trace::take_over(version.id.as_str());
             let snapshot = self.snapshots.get(&self.disks.socket, version).await?;
+            trace.mark(Phase::Store);
             let network = setup
                 .network
                 .as_ref()
                 .ok_or_else(|| io::Error::other("the function was deleted"))?;
             let devices = self.pci.select(&setup.devices);
             let guest = match devices.is_empty() {
-                true => self.restore(version, &snapshot, network, &setup).await?,
+                true => {
+                    self.restore(version, &snapshot, network, &setup, trace)
+                        .await?
+                }
                 false => Box::pin(self.boot(version, &snapshot, &devices, network)).await?,
             };
             let hostname = format!("instance-{:016x}", u64::from_le_bytes(random()));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use blixard_api::model::{Generation, Name};
+use blixard_guest::calls::{Call, EXIT_UNKNOWN, Interface};
 use blixard_guest::protocol::{Process, Request};
 use futures_util::future::maybe_done;
 use tokio::time::{sleep, timeout};
@@ -15,6 +16,7 @@ const AGENT_WAIT_MAX: Duration = Duration::from_secs(30);
 const SCRIPT_WAIT_MAX: Duration = Duration::from_secs(120);
 const ATTEMPTS_MAX: usize = 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// For an agent that is older than [`Call::SetIdentity`], as in a template that an earlier release built.
 const SCRIPT: &str = r#"read -r old </proc/sys/kernel/hostname
 echo "$1" >/proc/sys/kernel/hostname
 address=${3:-10.0.2.15}
@@ -36,16 +38,16 @@ pub(super) async fn set(
     generation: Generation,
     next: impl Future<Output = ()>,
 ) {
-    let pending = || cluster.known().look(|state| command(state, name));
-    let Some(command) = pending() else {
+    let pending = || cluster.known().look(|state| interface(state, name));
+    let Some(interface) = pending() else {
         return next.await;
     };
-    let mut script = Box::pin(maybe_done(run(link, command)));
+    let mut script = Box::pin(maybe_done(run(link, name.local(), interface)));
     if timeout(AGENT_WAIT_MAX, link.connected()).await.is_ok() {
         timeout(SCRIPT_WAIT_MAX, &mut script).await.ok();
     }
     if script.as_mut().output_mut() != Some(&mut true) {
-        cluster.warn(name, "the fork still has the host name and address of its source; changing them needs a reboot, or the guest agent, `sh` and `ip`".to_owned()).await;
+        cluster.warn(name, "the fork still has the host name and address of its source; changing them needs the guest agent, or a reboot".to_owned()).await;
     }
     let report = VmChange::Guest {
         vm: name.clone(),
@@ -59,24 +61,27 @@ pub(super) async fn set(
     tokio::join!(script, next);
 }
 
-/// The script is idempotent, so it is repeated if its session fails.
-async fn run(link: &Link, command: Vec<String>) -> bool {
-    let process = Process {
-        command,
-        directory: Some("/".to_owned()),
-        user: Some("0".to_owned()),
-        ..Process::default()
+/// Setting the identity is idempotent, so it is repeated if its session fails.
+async fn run(link: &Link, hostname: &str, interface: Option<Interface>) -> bool {
+    let attempt = async || match link
+        .call(&Call::SetIdentity {
+            hostname: hostname.to_owned(),
+            interface,
+        })
+        .await?
+        .0
+    {
+        EXIT_UNKNOWN => {
+            link.open_probe(script(hostname, interface))
+                .await?
+                .exit_code()
+                .await
+        }
+        code => Ok(code),
     };
     for _ in 0..ATTEMPTS_MAX {
         link.connected().await;
-        if let Ok(mut session) = link
-            .open_probe(Request::Exec {
-                process: process.clone(),
-                terminal: None,
-            })
-            .await
-            && let Ok(code) = session.exit_code().await
-        {
+        if let Ok(code) = attempt().await {
             return code == 0;
         }
         sleep(RETRY_INTERVAL).await;
@@ -84,27 +89,52 @@ async fn run(link: &Link, command: Vec<String>) -> bool {
     false
 }
 
-fn command(state: &State, name: &Name) -> Option<Vec<String>> {
+fn script(hostname: &str, interface: Option<Interface>) -> Request {
+    let mut command = ["sh", "-ec", SCRIPT, "sh", hostname]
+        .map(str::to_owned)
+        .to_vec();
+    if let Some(it) = interface {
+        let address = format!("{}/{}", it.address, it.netmask.to_bits().count_ones());
+        command.extend([
+            orchestrator_network::mac_text(it.address),
+            address,
+            it.gateway.to_string(),
+        ]);
+    }
+    let process = Process {
+        command,
+        directory: Some("/".to_owned()),
+        user: Some("0".to_owned()),
+        ..Process::default()
+    };
+    Request::Exec {
+        process,
+        terminal: None,
+    }
+}
+
+/// `None` once the identity is set. The inner value is `None` for a VM without a named network.
+#[expect(
+    clippy::option_option,
+    reason = "the outer one ends the caller's retries"
+)]
+fn interface(state: &State, name: &Name) -> Option<Option<Interface>> {
     let guest = &state
         .vms
         .get(name)
         .filter(|it| it.guest.needs_identity)?
         .guest;
-    let mut command = ["sh", "-ec", SCRIPT, "sh", name.local()]
-        .map(str::to_owned)
-        .to_vec();
-    if let Some((network, address)) = guest
+    let network = guest
         .settings
         .network
         .as_ref()
-        .and_then(|it| state.networks.get(it))
-        .zip(guest.address)
-    {
-        command.extend([
-            orchestrator_network::mac_text(address),
-            format!("{address}/{}", network.subnet.prefix_len()),
-            network.gateway().to_string(),
-        ]);
-    }
-    Some(command)
+        .and_then(|it| state.networks.get(it));
+    Some(network.zip(guest.address).map(|(network, address)| {
+        Interface::new(
+            orchestrator_network::mac(address),
+            address,
+            network.subnet.netmask(),
+            network.gateway(),
+        )
+    }))
 }

@@ -252,6 +252,25 @@ impl Link {
             .map_or(Ok(()), |why| Err(io::Error::other(why)))
     }
 
+    /// Makes a call that does not count as activity. Returns its exit code and the start of its reply.
+    pub(super) async fn call(
+        &self,
+        call: &blixard_guest::calls::Call,
+    ) -> io::Result<(u8, Vec<u8>)> {
+        let (mut session, mut reply) = (self.register(Purpose::Probe)?, Vec::new());
+        session
+            .sender
+            .send(Message::Open(call.request(Process::default())))
+            .await?;
+        loop {
+            match session.receiver.next().await? {
+                Message::Data(data) if reply.len() < DATA_BYTES_MAX => reply.extend(data),
+                Message::Exit(code) => return Ok((code, reply)),
+                _ => {}
+            }
+        }
+    }
+
     pub(super) fn report_missing(&self) -> bool {
         !self.1.is_reported_missing.swap(true, Ordering::Relaxed)
     }

@@ -166,7 +166,8 @@ async fn read_chunk(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> 
     Ok(chunk)
 }
 
-fn write_sparse(file: &File, chunk: &[u8], offset: u64) -> io::Result<()> {
+/// Fails before the filesystem is full.
+pub fn write_sparse(file: &File, chunk: &[u8], offset: u64) -> io::Result<()> {
     if *chunk == *vec![0; chunk.len()] {
         return Ok(());
     }

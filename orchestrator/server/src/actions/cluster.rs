@@ -10,7 +10,7 @@ use blixard_api::access::{AuditRecord, Token};
 use blixard_api::failover::{ClusterSettings, NodeStatus, VmStatus};
 use blixard_api::kinds;
 use blixard_api::model::Name;
-use blixard_api::operations::Diagnosis;
+use blixard_api::operations::{Diagnosis, StartTrace};
 use blixard_api::recovery::{ClusterRestored, RestoreCluster};
 use blixard_api::requests::{Drain, Invite, Options};
 use blixard_api::resource::KindInfo;
@@ -43,6 +43,7 @@ pub(super) fn operations() -> Vec<Operation> {
         op("PUT /v1/settings", Admin, Cluster, "Replace the cluster's settings", put_settings).takes(of::<ClusterSettings>),
         op("GET /v1/last-known", Viewer, Diagnostics, "Read this node's last known state", last_known).returns(of::<LastKnown>),
         op("GET /v1/doctor", Viewer, Diagnostics, "Check the cluster and its nodes", doctor).lists::<Diagnosis>(),
+        op("GET /v1/starts", Viewer, Cluster, "List where the time of recent starts went, newest first", starts).lists::<StartTrace>(),
         op("GET /metrics", Viewer, Diagnostics, "Get OpenMetrics text", metrics).sends(Output::Bytes),
         op("GET /v1/whoami", Viewer, Namespace, "Show the caller", whoami).returns(of::<Token>),
         op("POST /v1/tokens", Admin, Cluster, "Create a token and return its secret", create_token).takes(of::<Token>).returns(of::<String>),
@@ -124,6 +125,10 @@ async fn last_known(node: State<Node>, caller: Extension<Caller>) -> Reply<LastK
 
 async fn doctor(node: State<Node>, list: Query<ListOptions>) -> Result<Page, ApiError> {
     list.page(node.diagnose().await, |it| &it.check)
+}
+
+async fn starts(node: State<Node>, list: Query<ListOptions>) -> Result<Page, ApiError> {
+    list.page(node.start_traces().await, |it| &it.name)
 }
 
 async fn metrics(node: State<Node>) -> Response {

@@ -26,6 +26,7 @@ pub(super) fn operations() -> Vec<Operation> {
         op("DELETE /v1/images/{name}", Operator, IMAGE, "Delete an image version", delete).returns(of::<Image>),
         op("GET /v1/images/{name}/{part}", Operator, IMAGE, "Download an image", export).sends(Output::Upgrade),
         op("GET /v1/image-build", Operator, Namespace, "Build an image and a sandbox template", build).sends(Output::Upgrade),
+        op("GET /v1/sandbox-template", Operator, Namespace, "Build a built-in sandbox template", prepare_template).sends(Output::Upgrade),
         op("GET /v1/image-import", Operator, Namespace, "Upload an image", import).sends(Output::Upgrade).unaudited(),
         op("POST /v1/nix-closures", Admin, Cluster, "Publish a Nix store path", publish_closure).takes(of::<String>),
     ]
@@ -90,6 +91,12 @@ async fn publish_closure(node: State<Node>, body: Json<String>) -> Reply<Done> {
 async fn build(node: State<Node>, request: Request) -> Response {
     upload::start(node.0, request, |node, caller, header, input, progress| {
         Box::pin(node.build_upload(caller, header, input, progress))
+    })
+}
+
+async fn prepare_template(node: State<Node>, request: Request) -> Response {
+    upload::start(node.0, request, |node, caller, header, _, progress| {
+        Box::pin(node.prepare_template(caller, header, progress))
     })
 }
 

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::listing::detail;
 use super::{Options, Result, error_json, text, unsupported};
-use orchestrator_service::sandboxes::sandbox_id;
+use orchestrator_service::sandboxes::{Mount, sandbox_id};
 use orchestrator_service::{ApiError, Caller, Node};
 use orchestrator_state::{Sandbox, SandboxChange, Vm, Wanted};
 
@@ -46,6 +46,7 @@ struct Create {
     metadata: BTreeMap<String, String>,
     env_vars: BTreeMap<String, String>,
     secure: Option<bool>,
+    volume_mounts: Vec<Mount>,
 }
 
 #[derive(Default, Deserialize)]
@@ -168,8 +169,9 @@ async fn create(
         ])
         .to_string()
     });
-    let id = sandbox_id(seed.as_ref().map(String::as_bytes));
-    node.create_sandbox(&caller, &id, &template, (sandbox, egress))
+    let id = seed.map(|it| sandbox_id(Some(it.as_bytes())));
+    let id = node
+        .create_sandbox(&caller, id, &template, (sandbox, egress, it.volume_mounts))
         .await?;
     Ok((
         StatusCode::CREATED,

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::lifecycle::Named;
 use super::{ACCESS, AGENT_VERSION, Result, TRAFFIC, time, token, unsupported};
-use orchestrator_service::sandboxes::templates::{BUILT_IN, DEFAULT_TAG, build_id, split};
+use orchestrator_service::sandboxes::templates::{DEFAULT_TAG, build_id, is_built_in, split};
 use orchestrator_service::{ApiError, Caller, Node};
 use orchestrator_state::{Kind, Sandbox, Template, Vm, Wanted, mb_from_gb};
 
@@ -43,6 +43,7 @@ pub(super) fn routes() -> Router<Node> {
         )
         .route("/sandboxes/{id}/metrics", get(metrics))
         .route("/snapshots", get(snapshots))
+        .route("/templates", get(templates))
         .route("/v2/templates", get(templates))
         .route("/v2/templates/{name}", get(template))
         .route("/templates/aliases/{name}", get(alias))
@@ -57,6 +58,10 @@ pub(super) fn detail(node: &Node, caller: &Caller, id: &str) -> Result<Value> {
         vm.guest.settings.egress.clone().unwrap_or_default(),
     );
     egress.deny.retain(|it| *it != Destination::Private);
+    let everyones = node.config.api.sandboxes.iter().flat_map(|it| &it.allow);
+    egress
+        .allow
+        .retain(|it| !everyones.clone().any(|range| range == it));
     json["domain"] = json!(node.config.api.sandboxes.as_ref().map(|it| it.domain()));
     json["allowInternetAccess"] = json!(!egress.denies_all());
     json["network"] = json!({"allowOut": egress.allow, "denyOut": egress.deny, "allowPublicTraffic": !sandbox.is_private});
@@ -87,6 +92,7 @@ fn summary(vm: &Vm, sandbox: &Sandbox) -> Value {
             "clientID": "blixard",
             "state": state_of(vm),
             "metadata": sandbox.metadata,
+            "volumeMounts": Value::from_iter(vm.guest.settings.mounts.iter().map(|(path, volume)| json!({"name": volume.local(), "path": path}))),
             "startedAt": time(sandbox.started_ms),
             "endAt": time(sandbox.ends_ms),
             "pausedRetentionSeconds": sandbox.retention_s,
@@ -243,7 +249,8 @@ async fn templates(
     caller: Extension<Caller>,
     Query(filter): Query<Filter>,
 ) -> Result<Response> {
-    filter.allow(&[])?;
+    // The API key decides the namespace.
+    filter.allow(&["teamID"])?;
     let home = caller.home();
     node.cluster.known().look(|state| {
         let mut names = BTreeMap::<&str, Vec<_>>::new();
@@ -275,9 +282,7 @@ async fn alias(
     caller: Extension<Caller>,
     name: Path<String>,
 ) -> Result<Json<Value>> {
-    let built_in = BUILT_IN
-        .contains(&name.as_str())
-        .then(|| Json(json!({"templateID": *name, "public": true})));
+    let built_in = is_built_in(&name).then(|| Json(json!({"templateID": *name, "public": true})));
     with_builds(&node, &caller, &name, describe).or_else(|error| built_in.ok_or(error))
 }
 

@@ -11,9 +11,10 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
-use blixard_api::access::AccessRole;
+use blixard_api::access::{AccessRole, default_namespace};
+use blixard_api::function::SecretValue;
 use blixard_api::model::Name;
-use blixard_api::sandbox::{IMAGE, Recipe, Step};
+use blixard_api::sandbox::{Recipe, Step};
 use futures_util::TryStreamExt as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -26,6 +27,8 @@ use orchestrator_service::sandboxes::{Build, name_and_tags, wait_for_port};
 use orchestrator_service::{ApiError, Caller, Node};
 use orchestrator_state::{ArchiveChange, SandboxChange};
 
+const SHARED_IMAGES: &str = "the image would be imported into the namespace `default`, whose images every namespace can use";
+const E2B_BASE_IMAGE: &str = "e2bdev/base";
 /// Per namespace and node. The oldest one that is not running then makes room.
 const BUILDS_MAX: usize = 16;
 const UPLOADS_MAX: usize = 100;
@@ -73,11 +76,30 @@ struct Announcement {
 #[serde(deny_unknown_fields, default, rename_all = "camelCase")]
 struct Definition {
     from_image: String,
+    from_image_registry: Option<Registry>,
     from_template: Option<String>,
     force: bool,
     steps: Vec<Instruction>,
     start_cmd: Option<String>,
     ready_cmd: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(
+    tag = "type",
+    rename_all = "lowercase",
+    rename_all_fields = "camelCase"
+)]
+enum Registry {
+    #[serde(rename = "registry")]
+    Basic {
+        username: String,
+        password: String,
+    },
+    Gcp {
+        service_account_json: String,
+    },
+    Aws {},
 }
 
 /// Its other fields concern only the SDK's upload.
@@ -249,6 +271,25 @@ async fn start(
     Path((_, id)): Path<(String, String)>,
     Options(definition): Options<Definition>,
 ) -> Result<StatusCode> {
+    let login = definition
+        .from_image_registry
+        .as_ref()
+        .map(Registry::login)
+        .transpose()?;
+    let is_shared = login.is_some() && caller.home() == default_namespace();
+    if is_shared
+        && node.cluster.known().look(|state| {
+            state
+                .tenancy
+                .namespaces
+                .keys()
+                .any(|it| *it != default_namespace())
+        })
+    {
+        return Err(ApiError::invalid(format!(
+            "{SHARED_IMAGES}; build from a private image in another namespace"
+        )));
+    }
     let mut build = with_record(&builds, &caller, &id, |record| {
         if record.status != Status::Waiting {
             return Err(ApiError::conflict("the build has already started"));
@@ -259,28 +300,22 @@ async fn start(
             .filter_map(|it| Some((it.0, it.1?)))
             .collect();
         record.status = Status::Building;
-        Ok(Build {
-            id: record.id.clone(),
-            recipe,
-            archives,
-            parent: None,
-            is_shared: false,
-        })
+        let mut build = Build::new(recipe);
+        (build.id, build.archives) = (record.id.clone(), archives);
+        Ok(build)
     })??;
     tokio::spawn(Box::pin(async move {
         let log = |line: &str| drop(with_record(&builds, &caller, &id, |it| it.add_line(line)));
         let run = async {
             log("preparing the base");
-            match &definition.from_template {
-                Some(name) => {
-                    build.parent = Some(node.find_template(&caller, name).await?);
-                }
-                None => {
-                    build.recipe.from = node
-                        .import_base_image(&caller, build.recipe.from.clone(), definition.force)
-                        .await?;
-                }
+            if is_shared {
+                log(&format!(
+                    "WARNING: {SHARED_IMAGES}, also namespaces that are created later"
+                ));
             }
+            definition
+                .find_base(&node, &caller, &mut build, login, &log)
+                .await?;
             node.build_template(&caller, &build, &log).await
         };
         let status = run
@@ -403,14 +438,41 @@ fn own_builds(node: &Node, caller: &Caller, reference: &str) -> Result<Vec<(Name
 }
 
 impl Definition {
+    /// Sets the build's parent template, or imports its image.
+    async fn find_base(
+        &self,
+        node: &Node,
+        caller: &Caller,
+        build: &mut Build,
+        login: Option<SecretValue>,
+        log: &impl Fn(&str),
+    ) -> Result<()> {
+        if let Some(name) = &self.from_template {
+            build.parent = Some(node.find_template(caller, name).await?);
+            return Ok(());
+        }
+        match node
+            .import_base_image(caller, self.from_image.clone(), self.force, login)
+            .await
+        {
+            Ok(image) => build.recipe.from = image,
+            // The SDKs name this image unless the user names another, also on a cluster without internet access.
+            Err(error) if self.from_image.trim_end_matches(":latest") == E2B_BASE_IMAGE => {
+                let parent = build
+                    .parent
+                    .insert(node.find_template(caller, templates::DEFAULT).await?);
+                let name = parent.template().map_or(templates::DEFAULT, |it| &it.name);
+                log(&format!(
+                    "WARNING: building on the template `{name}` instead of {E2B_BASE_IMAGE}, whose tools differ, because that image could not be pulled: {error}"
+                ));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
     /// Unlike a Dockerfile, a template runs as `user`, and does not start its image's command.
     fn complete(&self, mut recipe: Recipe) -> Result<Recipe> {
-        let is_default = self.from_image.trim_end_matches(":latest") == "e2bdev/base";
-        recipe.from = if is_default {
-            IMAGE.to_owned()
-        } else {
-            self.from_image.clone()
-        };
         recipe.steps.extend(
             self.from_template
                 .is_none()
@@ -441,6 +503,21 @@ impl Definition {
             .clone()
             .map(|it| port(&it).map_or(it, wait_for_port));
         Ok(recipe)
+    }
+}
+
+impl Registry {
+    /// `USER:PASSWORD`
+    fn login(&self) -> Result<SecretValue> {
+        match self {
+            Self::Basic { username, password } => Ok(SecretValue(format!("{username}:{password}"))),
+            Self::Gcp {
+                service_account_json,
+            } => Ok(SecretValue(format!("_json_key:{service_account_json}"))),
+            Self::Aws {} => Err(unsupported(
+                "AWS keys for a registry; pass the username `AWS` to `from_image`, with the output of `aws ecr get-login-password` as the password",
+            )),
+        }
     }
 }
 

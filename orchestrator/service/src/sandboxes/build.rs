@@ -17,24 +17,25 @@ use blixard_guest::calls::Call;
 use blixard_guest::protocol::{DATA_BYTES_MAX, Process};
 use hyper::StatusCode;
 use serde_json::json;
-use tokio::sync::watch;
+
 use tokio::time::{sleep, timeout};
 
 use super::recipe::{self, ARCHIVE, CONFIG, Config, INTERPRETER, script};
-use super::{Offshoot, isolated, templates};
+use super::{Offshoot, templates};
 use crate::{ApiError, Caller, GuestCall, JobOutput, Node, Output, Result, random_token};
-use orchestrator_node::storage::images::Upload;
+use orchestrator_node::storage::images::write_sparse;
 use orchestrator_state::{
-    Kind, Phase, Role, Sandbox, SandboxChange, State, TEMPLATE_SNAPSHOT, Template, Vm,
+    Kind, Phase, Role, Sandbox, SandboxChange, State, TEMPLATE_SNAPSHOT, Template, Vm, Wanted,
 };
 
 /// A volume has at most 128 snapshots.
-const STEPS_MAX: usize = 100;
+pub(super) const STEPS_MAX: usize = 100;
 const TAGS_MAX: usize = 64;
 const BUILD_S_MAX: u32 = 3 * 3600;
 const READY_WAIT_MAX: Duration = Duration::from_secs(600);
 const READY_INTERVAL: Duration = Duration::from_millis(500);
 const FREE_GB: u32 = 8;
+const EXPORT_BYTES_MAX: u64 = 8 << 30;
 const CONFIG_BYTES_MAX: usize = 1 << 20;
 /// The end of a failed command's output is in its error.
 const TAIL_BYTES_MAX: usize = 1024;
@@ -44,7 +45,7 @@ const START: Call = Call::Start {
     terminal: None,
 };
 
-type Log<'a> = &'a (dyn Fn(&str) + Sync);
+pub(super) type Log<'a> = &'a (dyn Fn(&str) + Sync);
 
 pub struct Build {
     pub id: Name,
@@ -54,6 +55,24 @@ pub struct Build {
     /// A template to start from, instead of the recipe's image.
     pub parent: Option<Box<Vm>>,
     pub is_shared: bool,
+    /// Set for an earlier stage: the paths that later ones copy from it. It leaves only cached steps.
+    pub(super) exports: Option<Vec<String>>,
+}
+
+/// An archive with the digest of its content.
+pub(super) type Packed = (String, Arc<File>);
+
+impl Build {
+    pub fn new(recipe: Recipe) -> Self {
+        Self {
+            id: templates::new_id(),
+            recipe,
+            archives: BTreeMap::new(),
+            parent: None,
+            is_shared: false,
+            exports: None,
+        }
+    }
 }
 
 struct Builder<'a> {
@@ -67,49 +86,17 @@ struct Builder<'a> {
 }
 
 impl Node {
-    /// Builds a recipe whose archives follow in `body`, and returns the template's VM.
-    pub async fn build_upload(
-        &self,
-        caller: &Caller,
-        recipe: Recipe,
-        body: &mut (impl tokio::io::AsyncRead + Unpin),
-        progress: watch::Sender<String>,
-    ) -> Result<Name> {
-        let mut archives = BTreeMap::new();
-        for step in recipe.steps.iter().take(STEPS_MAX) {
-            if let Step::Copy { digest, .. } = step {
-                archives.insert(
-                    digest.clone(),
-                    Upload::receive(body, Part::Disk, &self.images_dir)
-                        .await
-                        .map_err(ApiError::invalid)?
-                        .file,
-                );
-            }
-        }
-        let build = Build {
-            id: templates::new_id(),
-            recipe,
-            archives,
-            parent: None,
-            is_shared: false,
-        };
-        let log = |line: &str| drop(progress.send_replace(line.to_owned()));
-        let cancel = async {
-            progress.closed().await;
-            // The build then fails at its next call.
-            self.purge_vm(self.key_in(caller, &build.id), &Options::default())
-                .await
-                .ok();
-            std::future::pending().await
-        };
-        tokio::select! {
-            built = Box::pin(self.build_template(caller, &build, &log)) => built.map(|()| build.id.clone()),
-            never = Box::pin(cancel) => never,
-        }
+    pub async fn build_template(&self, caller: &Caller, build: &Build, log: Log<'_>) -> Result<()> {
+        self.run_build(caller, build, log).await.map(drop)
     }
 
-    pub async fn build_template(&self, caller: &Caller, build: &Build, log: Log<'_>) -> Result<()> {
+    /// Returns an archive for each of the build's exports.
+    pub(super) async fn run_build(
+        &self,
+        caller: &Caller,
+        build: &Build,
+        log: Log<'_>,
+    ) -> Result<Vec<Packed>> {
         let (name, mut tags) = name_and_tags(caller, &build.recipe)?;
         let mut builder = Builder {
             node: self,
@@ -126,7 +113,7 @@ impl Node {
                 vm, saved: steps, ..
             },
             has_failed,
-        ) = (builder, built.is_err());
+        ) = (builder, built.is_err() || build.exports.is_some());
         if has_failed && steps.len() <= usize::from(cached > 0) {
             self.purge_vm(vm, &Options::default()).await.ok();
             return built;
@@ -146,8 +133,11 @@ impl Node {
                 template,
             })
             .await;
-        built.and(sealed)?;
-        self.wait_for_vm(&vm, |it| it.phase == Phase::Asleep).await
+        let packed = built?;
+        sealed?;
+        self.wait_for_vm(&vm, |it| it.phase == Phase::Asleep)
+            .await
+            .map(|()| packed)
     }
 
     /// Fails unless the command succeeds.
@@ -249,13 +239,13 @@ impl Builder<'_> {
             "memory_mb": recipe.memory_mb.unwrap_or(512),
             "command_line": "console=ttyS0 blixard_sandbox=1",
             "disks": [{"name": self.vm, "size_gb": size_gb}],
-            "egress": isolated(egress)?,
+            "egress": self.node.isolated(egress)?,
         });
         Ok((serde_json::from_value(vm).map_err(ApiError::invalid)?, id))
     }
 
     /// The disk keeps the base's configuration until the end, so cached steps apply to it again.
-    async fn run(&mut self, keys: &[String], cached: usize) -> Result<()> {
+    async fn run(&mut self, keys: &[String], cached: usize) -> Result<Vec<Packed>> {
         let (mut config, recipe) = (self.read_config().await?, &self.build.recipe);
         self.exec(script("prepare", [])).await?;
         for (at, step) in recipe.steps.iter().enumerate() {
@@ -283,8 +273,54 @@ impl Builder<'_> {
                 self.saved.insert(keys[at].clone());
             }
         }
-        self.write(INTERPRETER, include_str!("interpreter.py"))
-            .await?;
+        let mut packed = Vec::new();
+        for source in self.build.exports.iter().flatten() {
+            let files = self
+                .build
+                .archives
+                .values()
+                .chain(packed.iter().map(|it: &Packed| &it.1));
+            let room = EXPORT_BYTES_MAX
+                .saturating_sub(files.flat_map(|it| it.metadata()).map(|it| it.len()).sum());
+            packed.push(self.pack(source, room).await.map_err(|why| {
+                ApiError::invalid(format!("cannot copy {source} from an earlier stage: {why}"))
+            })?);
+        }
+        if self.build.exports.is_none() {
+            self.save(config).await?;
+        }
+        Ok(packed)
+    }
+
+    /// Downloads a path of this stage to a temporary file.
+    async fn pack(&self, source: &str, bytes_max: u64) -> Result<Packed> {
+        self.exec(script("pack", [ARCHIVE, source])).await?;
+        let file =
+            Arc::new(tempfile::tempfile_in(&self.node.images_dir).map_err(ApiError::internal)?);
+        let (mut call, mut hasher) = (
+            self.call(Call::Read(ARCHIVE.to_owned())).await?,
+            Box::new(blake3::Hasher::new()),
+        );
+        while let Some(data) = call.data().await? {
+            if hasher.count() > bytes_max {
+                return Err(ApiError::invalid(
+                    "the files that the build copies exceed 8 GiB",
+                ));
+            }
+            write_sparse(&file, &data, hasher.count()).map_err(ApiError::internal)?;
+            hasher.update(&data);
+        }
+        file.set_len(hasher.count()).map_err(ApiError::internal)?;
+        self.exec(script("rm", [ARCHIVE])).await?;
+        Ok((hasher.finalize().to_string(), file))
+    }
+
+    /// Starts the template's command, and saves the VM as a template and perhaps as an image.
+    async fn save(&self, config: Config) -> Result<()> {
+        let recipe = &self.build.recipe;
+        for (path, text) in INTERPRETER {
+            self.write(path, text).await?;
+        }
         if recipe.image.is_some() {
             self.write(CONFIG, &config.for_image().to_string()).await?;
             self.snapshot(SNAPSHOT).await?;
@@ -292,6 +328,7 @@ impl Builder<'_> {
         self.write(CONFIG, &json!(config).to_string()).await?;
         self.start(config.process.command).await?;
         (self.log)("saving the template");
+        self.rehearse().await?;
         self.checkpoint().await?;
         match &recipe.image {
             Some(name) => self.node.store_as_image(self.caller, &self.vm, name).await,
@@ -334,8 +371,35 @@ impl Builder<'_> {
         }
     }
 
-    async fn checkpoint(&self) -> Result<()> {
-        // Every sandbox then has these programs in its page cache, and a history of its usage.
+    /// Resumes the VM as a sandbox would, so that its pager records the working set that the checkpoint then stores.
+    async fn rehearse(&self) -> Result<()> {
+        self.warm_up().await?;
+        self.node
+            .pause_sandbox(
+                &Box::new(self.node.find_vm(&self.vm).await?),
+                Wanted::Suspended,
+            )
+            .await?;
+        self.node
+            .resume_sandbox(
+                &Box::new(self.node.find_vm(&self.vm).await?),
+                BUILD_S_MAX,
+                true,
+            )
+            .await?;
+        // An older agent does not know the call.
+        let rename = Call::SetIdentity {
+            hostname: self.vm.local().to_owned(),
+            interface: None,
+        };
+        self.call(rename).await?.finish().await.ok();
+        // It has booted if its memory could not be loaded.
+        self.start(Vec::new()).await?;
+        self.warm_up().await
+    }
+
+    /// Every sandbox then has these programs in its page cache, and a history of its usage.
+    async fn warm_up(&self) -> Result<()> {
         self.node
             .run_in(
                 &self.vm,
@@ -348,7 +412,10 @@ impl Builder<'_> {
             .call_guest(&self.vm, &Call::Usage, Process::default())
             .await?
             .finish()
-            .await?;
+            .await
+    }
+
+    async fn checkpoint(&self) -> Result<()> {
         self.exec(script("sync", [])).await?;
         let request = TakeSnapshot {
             name: TEMPLATE_SNAPSHOT.to_owned(),

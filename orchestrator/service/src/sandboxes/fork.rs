@@ -58,8 +58,15 @@ impl Node {
         let (snapshot, recorder) = self.take_temporary_snapshot(source, true).await?;
         let snapshot = &snapshot;
         let forks = (0..count).map(|_| async move {
-            let id = sandbox_id(None);
-            self.start_fork(caller, &id, (source, snapshot), Box::new(sandbox.clone()))
+            let (id, secret) = (sandbox_id(None), random_token()?);
+            let fork = Box::new(Sandbox {
+                secret,
+                ..sandbox.clone()
+            });
+            let vm = self
+                .fork_sandbox_from(caller, &id, (source, snapshot), fork)
+                .await?;
+            self.complete_start(&vm, sandbox.timeout_s, &[])
                 .await
                 .map(|()| id)
         });
@@ -154,6 +161,19 @@ impl Node {
         has_memory: bool,
     ) -> Result<(String, Recorder)> {
         let (key, options) = (&vm.spec.name, &Options::default());
+        // Its copy would look like the volume, but be deleted with the new sandbox.
+        if let Some(volume) = vm
+            .guest
+            .settings
+            .mounts
+            .values()
+            .find(|it| !vm.created.contains(*it))
+        {
+            return Err(ApiError::invalid(format!(
+                "the sandbox has the volume `{0}`, which only one sandbox can mount, so it cannot be forked or saved as a snapshot; first run `blixard volume detach {0}`",
+                volume.local()
+            )));
+        }
         let request = TakeSnapshot {
             name: format!("fork-{}", &random_token()?[..16]),
         };

@@ -9,10 +9,21 @@ use serde::{Deserialize, Serialize};
 /// The guest agent takes each command's defaults from this file.
 pub(super) const CONFIG: &str = "/.blixard/config.json";
 pub(super) const ARCHIVE: &str = "/.blixard/copy.tar";
-pub(super) const INTERPRETER: &str = "/.blixard/interpreter.py";
+/// The path and content of each file of the server behind `run_code`. The first is the program.
+pub(super) const INTERPRETER: [(&str, &str); 3] = [
+    ("/.blixard/interpreter.py", include_str!("interpreter.py")),
+    (
+        "/.blixard/ipython_kernel.py",
+        include_str!("ipython_kernel.py"),
+    ),
+    ("/.blixard/plain_kernel.py", include_str!("plain_kernel.py")),
+];
+/// As the owner of a copy, this keeps those in the archive.
+pub(super) const SAME_OWNER: &str = "-";
 const BUSYBOX: &str = "/run/blixard/busybox";
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const SCRIPTS: &str = include_str!("steps.sh");
+const DEBIAN_SCRIPTS: &str = include_str!("debian.sh");
 
 /// The content of [`CONFIG`], and what else the steps so far have set.
 #[derive(Default, Serialize, Deserialize)]
@@ -152,6 +163,9 @@ pub(super) fn cache_keys(base: &str, steps: &[Step]) -> Vec<String> {
 
 pub(super) fn describe(step: &Step) -> String {
     let text = match step {
+        Step::Run { command, .. } if command.iter().any(|it| it == DEBIAN_SCRIPTS) => {
+            format!("INSTALL {}", command.last().map_or("", String::as_str))
+        }
         Step::Run { command, .. } => format!(
             "RUN {}",
             command
@@ -183,6 +197,22 @@ pub(super) fn script<const N: usize>(function: &str, arguments: [&str; N]) -> Pr
         directory: Some("/".to_owned()),
         user: Some("0".to_owned()),
         ..Process::default()
+    }
+}
+
+/// Runs a function of `debian.sh` as root, with these variables.
+pub(super) fn install(function: &str, variables: &[(&str, &str)]) -> Step {
+    let variables = variables
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"));
+    let shell = ["/bin/bash", "-ec", DEBIAN_SCRIPTS, "bash", function].map(str::to_owned);
+    Step::Run {
+        command: ["/usr/bin/env".to_owned()]
+            .into_iter()
+            .chain(variables)
+            .chain(shell)
+            .collect(),
+        user: Some("0".to_owned()),
     }
 }
 

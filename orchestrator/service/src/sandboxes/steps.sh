@@ -38,25 +38,68 @@ make_directory() {
     [ -d "$1" ] || { mkdir "$1" && chown "$(with_group "$2")" "$1"; }
 }
 
-# ARCHIVE SOURCE TARGET OWNER MODE USER WORKDIR
+# OWNER SCRATCH_FILE: changes everything in the current directory.
+change_owner() {
+    local bit
+    # chown clears these bits.
+    find . -type f -perm -4000 -print0 >"$2.u"
+    find . -type f -perm -2000 -print0 >"$2.g"
+    chown -Rh "$(with_group "$1")" .
+    for bit in u g; do xargs -0r chmod $bit+s <"$2.$bit" && rm "$2.$bit"; done
+}
+
+# DIRECTORY: a process that works there would keep writing to the root disk after a mount.
+check_unused() {
+    [ -d "$1" ] || return 0
+    # shellcheck disable=SC2012 # One process reads all the links.
+    ls -l /proc/[0-9]*/cwd 2>/dev/null | MOUNT=$(realpath "$1")/ awk -F ' -> ' 'index($2 "/", ENVIRON["MOUNT"]) == 1 { exit 1 }' && return
+    echo "a process of the template works in $1; choose another directory, such as one below it" >&2
+    exit 1
+}
+
+# ARCHIVE SOURCE: packs a path or pattern of this stage for `copy`. The links that it names are followed.
+pack() {
+    local archive=$1 source=$2 IFS='' path
+    cd /
+    if [ "$source" = . ]; then
+        set --
+        for path in ./* ./.[!.]*; do
+            case $path in ./.blixard | ./dev | ./proc | ./run | ./sys | ./lost+found) ;; *) set -- "$@" "$path" ;; esac
+        done
+        tar -cf "$archive" "$@"
+        return
+    fi
+    # shellcheck disable=SC2086 # It is a pattern.
+    if [ -e "./$source" ]; then set -- "./$source"; else set -- ./$source; fi
+    is_pattern "$source" || [ -e "$1" ] || { echo "the stage has no /$source" >&2 && exit 1; }
+    mkdir "$archive.d"
+    for path; do
+        [ -e "$path" ] || continue
+        mkdir -p "$archive.d/${path%/*}"
+        # Hard links take no space.
+        cp -al "$(realpath "$path")" "$archive.d/$path"
+    done
+    tar -cf "$archive" -C "$archive.d" .
+    rm -rf "$archive.d"
+}
+
+is_pattern() { case $1 in *[*?[]*) ;; *) return 1 ;; esac; }
+
+# ARCHIVE SOURCE TARGET OWNER MODE USER WORKDIR. With the owner `-`, the files keep theirs.
 copy() {
     local source target=$3 owner=$4 stage=$1.d pattern=${2%%\*\**} IFS=
     case $target in /*) ;; *) target=${7:-$(account "$6" 6)}/$target ;; esac
     mkdir "$stage"
     cd "$stage" || exit
     # Not every BusyBox detects compression.
-    if [ "$(od -An -N2 -tx1 "$1")" = ' 1f 8b' ]; then tar -xzf "$1"; else tar -xf "$1"; fi
+    if [ "$(od -An -N2 -tx1 "$1")" = ' 1f 8b' ]; then tar -xzf "$1"; else tar --numeric-owner -xf "$1"; fi
     rm "$1"
-    # chown clears these bits.
-    find . -type f -perm -4000 -print0 >"$1.u"
-    find . -type f -perm -2000 -print0 >"$1.g"
-    chown -Rh "$(with_group "$owner")" .
-    for source in u g; do xargs -0r chmod $source+s <"$1.$source" && rm "$1.$source"; done
+    if [ "$owner" = - ]; then owner=0:0; else change_owner "$owner" "$1"; fi
     [ -z "$5" ] || find . ! -type l -exec chmod "$5" {} +
     # shellcheck disable=SC2086 # It is a pattern. The shell's do not match a leading dot.
     if [ -e "./$pattern" ]; then set -- "./$pattern"; elif [ "${pattern##*/}" = '*' ]; then set -- ./$pattern ./${pattern%?}.[!.]*; else set -- ./$pattern; fi
     for source; do
-        [ $# -eq 1 ] || [ -e "$source" ] || [ -L "$source" ] || continue
+        [ -e "$source" ] || [ -L "$source" ] || ! is_pattern "$source" || continue
         if [ -d "$source" ]; then
             make_directory "$target" "$owner"
             merge "$source" "$target"

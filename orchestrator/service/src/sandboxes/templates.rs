@@ -1,53 +1,41 @@
-//! Names and finds templates, and builds the built-in ones at their first use.
+//! Names and finds templates.
 
 use std::collections::BTreeMap;
 
 use blixard_api::client::{Address, Client};
+use blixard_api::function::SecretValue;
 use blixard_api::model::Name;
-use blixard_api::sandbox::{IMAGE, Recipe, Step};
+use blixard_api::sandbox::IMAGE;
 
-use super::Build;
-use super::recipe::{INTERPRETER, wait_for_port};
+pub use super::built_in::is_built_in;
 use crate::{ApiError, Caller, Node, Result};
 use orchestrator_state::{State, Vm};
 
 pub const DEFAULT_TAG: &str = "default";
 pub const INTERPRETER_PORT: u16 = 49_999;
-/// The defaults of the `e2b` and `e2b-code-interpreter` packages.
-pub const BUILT_IN: [&str; 2] = ["base", "code-interpreter-v1"];
+/// The default of the `e2b` package.
+pub const DEFAULT: &str = "base";
 
 impl Node {
-    /// The namespace's own template hides a built-in one. The caller must not cancel this.
+    /// The namespace's own template hides a built-in one, which is built at its first use. The caller must not cancel this.
     pub async fn find_template(&self, caller: &Caller, reference: &str) -> Result<Box<Vm>> {
         let (name, tag) = split(caller, reference)?;
         let tag = tag.as_deref().unwrap_or(DEFAULT_TAG);
-        let find = || {
-            self.cluster.known().look(|state| {
-                [Some(&caller.home()), None]
-                    .into_iter()
-                    .find_map(|it| find(state, it, &name, tag))
-            })
-        };
-        if find().is_none() && BUILT_IN.contains(&name.as_str()) {
-            let _lock = self
-                .name_locks
-                .acquire(
-                    &IMAGE
-                        .parse::<Name>()
-                        .map_err(ApiError::internal)?
-                        .numbered(0),
-                )
-                .await;
-            if find().is_none() && tag == DEFAULT_TAG {
-                self.build_built_in(&name).await?;
+        let found = self.cluster.known().look(|state| {
+            [Some(&caller.home()), None]
+                .into_iter()
+                .find_map(|it| find(state, it, &name, tag))
+        });
+        match found {
+            Some(found) => Ok(found),
+            None if tag == DEFAULT_TAG && is_built_in(&name) => {
+                Box::pin(self.built_in_or_stand_in(&name)).await
             }
-        }
-        find().ok_or_else(|| {
-            ApiError::not_found(format!(
+            None => Err(ApiError::not_found(format!(
                 "template `{reference}` was not found in namespace `{}`; build it first",
                 caller.home()
-            ))
-        })
+            ))),
+        }
     }
 
     /// The variables that point the SDKs at this node. Builds the default template, which takes longer than they wait.
@@ -55,10 +43,8 @@ impl Node {
         &self,
         caller: &Caller,
     ) -> Result<BTreeMap<&'static str, String>> {
-        let config = self.config.api.sandboxes.as_ref().ok_or_else(|| {
-            ApiError::conflict("this node serves no sandboxes; add `api.sandboxes.listen = \"127.0.0.1:3000\"` to its configuration, and restart it")
-        })?;
-        self.find_template(caller, BUILT_IN[0]).await?;
+        let config = self.sandbox_config()?;
+        self.find_template(caller, DEFAULT).await?;
         let scheme = if config.key_file.is_some() {
             "https"
         } else {
@@ -80,15 +66,24 @@ impl Node {
                 )
             ),
         };
-        Ok([("E2B_API_URL", url.clone()), ("E2B_SANDBOX_URL", url)].into())
+        Ok(["E2B_API_URL", "E2B_SANDBOX_URL", "E2B_VOLUME_API_URL"]
+            .map(|it| (it, url.clone()))
+            .into())
     }
 
-    /// Returns the cluster's image for the `FROM` of a build, and imports it if it is missing.
+    pub(super) fn sandbox_config(&self) -> Result<&blixard_api::sandbox::SandboxConfig> {
+        self.config.api.sandboxes.as_ref().ok_or_else(|| {
+            ApiError::conflict("this node serves no sandboxes; add `api.sandboxes.listen = \"127.0.0.1:3000\"` to its configuration, and restart it")
+        })
+    }
+
+    /// Returns the cluster's image for the `FROM` of a build, and imports it if it is missing. The login is `USER:PASSWORD`.
     pub async fn import_base_image(
         &self,
         caller: &Caller,
         from: String,
         refresh: bool,
+        login: Option<SecretValue>,
     ) -> Result<String> {
         let namespace = if from == IMAGE {
             Caller::local().home()
@@ -100,38 +95,12 @@ impl Node {
             token: Some(format!("{}{namespace}", blixard_api::access::OPERATOR_OF)),
         };
         let import = move || async move {
-            blixard_manifest::image::build::import_base(&client, &from, refresh).await
+            blixard_manifest::image::build::import_base_as(&client, &from, refresh, login).await
         };
         orchestrator_runtime::tasks::on_thread("import", import)
             .await
             .map_err(ApiError::internal)?
             .map_err(ApiError::invalid)
-    }
-
-    async fn build_built_in(&self, name: &str) -> Result<()> {
-        let (caller, mut recipe) = (Caller::local(), Recipe::default());
-        (recipe.name, recipe.steps) = (name.to_owned(), vec![Step::User("user".to_owned())]);
-        recipe.from = self
-            .import_base_image(&caller, IMAGE.to_owned(), false)
-            .await?;
-        if name != BUILT_IN[0] {
-            recipe.steps.push(Step::Cmd(vec![
-                "python3".to_owned(),
-                INTERPRETER.to_owned(),
-            ]));
-            recipe.ready = Some(wait_for_port(INTERPRETER_PORT));
-        }
-        let build = Build {
-            id: new_id(),
-            recipe,
-            archives: BTreeMap::new(),
-            parent: None,
-            is_shared: true,
-        };
-        self.build_template(&caller, &build, &|line| {
-            tracing::info!(template = name, "{line}");
-        })
-        .await
     }
 }
 

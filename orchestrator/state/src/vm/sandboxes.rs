@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::definition::VmDefinition;
-use blixard_api::model::Name;
+use blixard_api::model::{Generation, Name, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::vm::VmEvent;
@@ -34,6 +34,12 @@ pub enum SandboxChange {
         vm: Box<VmDefinition>,
         memory: Option<(Box<Checkpoint>, Memory)>,
         role: Role,
+    },
+    /// Follows `Create` in the entry that finishes a spare. If the node has no room, the scheduler places the VM instead.
+    PlaceSpare {
+        vm: Name,
+        node: NodeId,
+        generation: Generation,
     },
     Timeout {
         vm: Name,
@@ -126,7 +132,8 @@ impl SandboxChange {
     pub fn vm(&self) -> &Name {
         match self {
             Self::Create { vm, .. } => &vm.spec.name,
-            Self::Timeout { vm, .. }
+            Self::PlaceSpare { vm, .. }
+            | Self::Timeout { vm, .. }
             | Self::Retain { vm, .. }
             | Self::Expire { vm }
             | Self::Seal { vm, .. }
@@ -252,6 +259,21 @@ impl State {
         })
     }
 
+    /// The VM that a spare becomes, as far as its hypervisor is concerned.
+    pub fn preview_spare(
+        &self,
+        definition: &VmDefinition,
+        (checkpoint, memory): (&Checkpoint, &Memory),
+        generation: Generation,
+    ) -> Vm {
+        let mut vm = Vm::new(definition.spec.clone(), self.revision);
+        vm.images = self.resolve_images(&definition.spec);
+        vm.guest.settings.clone_from(&definition.settings);
+        checkpoint.resume_in(&mut vm, memory);
+        vm.choose_devices(generation, self.schema);
+        vm
+    }
+
     pub fn expiries(&self, now_ms: u64) -> impl Iterator<Item = SandboxChange> {
         let due = self
             .index
@@ -271,6 +293,17 @@ impl State {
         match change {
             SandboxChange::Create { vm, memory, role } => {
                 return self.create_with_role(vm, memory.clone(), role, at_ms);
+            }
+            SandboxChange::PlaceSpare {
+                node, generation, ..
+            } => {
+                self.place_as(
+                    key,
+                    (*node, Some(*generation)),
+                    Some("it has a spare of the template"),
+                    at_ms,
+                )
+                .ok();
             }
             SandboxChange::Timeout {
                 seconds,

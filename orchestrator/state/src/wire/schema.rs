@@ -54,7 +54,8 @@ impl Change {
                 | OperationChange::Abort { .. }
                 | OperationChange::Forget { .. },
             ) => 12,
-            Self::Health(HealthChange::RootFormat { .. }) => 12,
+            Self::Health(HealthChange::RootFormat { .. })
+            | Self::Sandbox(SandboxChange::PlaceSpare { .. }) => 12,
             Self::Rewind | Self::Rebuilt(_) | Self::NixPublished(_) => 10,
             Self::Health(HealthChange::Configure(it)) if it.vcpus_per_cpu > Some(100) => 12,
             Self::Health(HealthChange::Describe { abilities, .. })

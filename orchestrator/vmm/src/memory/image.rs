@@ -1,5 +1,6 @@
 //! The layout of a memory image on its volume; see `docs/format/memory.md`. Pure.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 
@@ -9,6 +10,11 @@ use super::{Capture, PAGE_BYTES, Writes, offset_of};
 
 pub const STATE_AT: u64 = PAGE_BYTES as u64;
 pub const INDEX_AT: u64 = 16 << 20;
+/// One page that lists the windows to prefetch. An incremental save keeps it.
+pub(crate) const HINTS_AT: u64 = INDEX_AT + (32 << 10);
+/// Faults cluster, so GlideFS fetches this much around a page in one round trip to the store.
+pub const WINDOW_BYTES: u32 = 512 << 10;
+pub const HINTS_MAX: usize = 384;
 pub(crate) const WORKING_SET_AT: u64 = INDEX_AT + (64 << 10);
 pub const RAM_AT: u64 = 64 << 20;
 pub(crate) const WORKING_SET_PAGES_MAX: u32 = 6144;
@@ -16,6 +22,7 @@ pub const SNAPSHOT_PREFIX: &str = "ram.";
 
 const MAGIC: &[u8] = b"BLIXMEM1";
 const WRITE_PAGES_MAX: u32 = 256;
+const HINTED_RANGE_BYTES_MAX: u32 = 4 << 20;
 const ZERO_BYTES_MAX: u32 = 1 << 30;
 
 type Write = (u64, u32, Option<Vec<u8>>);
@@ -76,8 +83,18 @@ impl Header {
 /// With `is_incremental`, the volume already has every page that is not dirty.
 ///
 /// The old header goes first and the new one comes last, so no cut in between looks like an image.
-pub fn writes(header: Header, mut capture: Capture, is_incremental: bool) -> Writes {
-    let erased = zeros(RAM_AT + if is_incremental { 0 } else { header.ram_bytes });
+/// Otherwise `hot` is the guest's own estimate for [`hints`].
+pub fn writes(header: Header, mut capture: Capture, is_incremental: bool, hot: &[u32]) -> Writes {
+    let erased: Writes = match is_incremental {
+        true => Box::new(zero_range(0..HINTS_AT).chain(zero_range(WORKING_SET_AT..RAM_AT))),
+        false => {
+            let windows = hints(&capture.dirty, hot)
+                .into_iter()
+                .flat_map(|it| (it + 1).to_le_bytes());
+            let listed = Some(data(HINTS_AT, windows.collect())).filter(|it| it.1 > 0);
+            Box::new(zeros(RAM_AT + header.ram_bytes).chain(listed.map(Ok)))
+        }
+    };
     let runs = capture.dirty.iter().flat_map(|run| {
         run.clone()
             .step_by(WRITE_PAGES_MAX as usize)
@@ -119,12 +136,68 @@ pub fn writes(header: Header, mut capture: Capture, is_incremental: bool) -> Wri
     Box::new(erased.chain(pages))
 }
 
+/// The windows that a guest without a recorded working set is likely to need. If its RAM has more data than that, and it has
+/// no estimate, these are the ends of its RAM, where Linux keeps its image and its first allocations.
+fn hints(dirty: &[Range<u32>], hot: &[u32]) -> Vec<u32> {
+    const PAGES: u32 = WINDOW_BYTES / PAGE_BYTES;
+    let written = BTreeSet::from_iter(
+        dirty
+            .iter()
+            .flat_map(|it| it.start / PAGES..it.end.div_ceil(PAGES)),
+    );
+    let ends = written
+        .iter()
+        .zip(written.iter().rev())
+        .flat_map(<[&u32; 2]>::from);
+    let others = ends.take(if hot.is_empty() || written.len() <= HINTS_MAX {
+        usize::MAX
+    } else {
+        0
+    });
+    let mut seen = BTreeSet::new();
+    let wanted = hot
+        .iter()
+        .chain(others)
+        .copied()
+        .filter(|it| written.contains(it) && seen.insert(*it));
+    wanted.take(HINTS_MAX).collect()
+}
+
+/// Returns the ranges of the RAM to prefetch, given the page at [`HINTS_AT`]. Neighbors are merged, to save requests.
+pub(crate) fn hinted_ranges(page: &[u8], ram_bytes: u64) -> Vec<(u64, u32)> {
+    let windows = page
+        .as_chunks()
+        .0
+        .iter()
+        .map_while(|it| u32::from_le_bytes(*it).checked_sub(1));
+    let starts = BTreeSet::from_iter(windows.map(|it| u64::from(it) * u64::from(WINDOW_BYTES)));
+    let mut ranges = Vec::<(u64, u32)>::new();
+    for at in starts
+        .into_iter()
+        .filter(|at| at + u64::from(WINDOW_BYTES) <= ram_bytes)
+    {
+        match ranges
+            .last_mut()
+            .filter(|it| it.0 + u64::from(it.1) == at && it.1 < HINTED_RANGE_BYTES_MAX)
+        {
+            Some(last) => last.1 += WINDOW_BYTES,
+            None => ranges.push((at, WINDOW_BYTES)),
+        }
+    }
+    ranges
+}
+
 /// Zeroes the first `bytes` of a volume.
 pub fn zeros(bytes: u64) -> Writes {
-    Box::new((0..bytes).step_by(ZERO_BYTES_MAX as usize).map(move |at| {
+    zero_range(0..bytes)
+}
+
+fn zero_range(range: Range<u64>) -> Writes {
+    let end = range.end;
+    Box::new(range.step_by(ZERO_BYTES_MAX as usize).map(move |at| {
         Ok((
             at,
-            u32::try_from(bytes - at)
+            u32::try_from(end - at)
                 .unwrap_or(u32::MAX)
                 .min(ZERO_BYTES_MAX),
             None,
@@ -200,9 +273,14 @@ mod tests {
                     .collect())
             }),
         };
-        writes(Header::new(9, &capture).unwrap(), capture, is_incremental)
-            .map(Result::unwrap)
-            .collect()
+        writes(
+            Header::new(9, &capture).unwrap(),
+            capture,
+            is_incremental,
+            &[],
+        )
+        .map(Result::unwrap)
+        .collect()
     }
 
     #[test]
@@ -215,7 +293,8 @@ mod tests {
         assert_eq!(
             summary,
             [
-                (0, 16384, None),
+                (0, 4104, None),
+                (4112, 12272, None),
                 (16385, 1, Some(1)),
                 (16386, 1, None),
                 (16387, 2, Some(3)),
@@ -231,6 +310,22 @@ mod tests {
     #[test]
     fn a_full_save_erases_the_old_ram() {
         assert_eq!(saved(false)[0], (0, (64 << 20) + 8 * 4096, None));
+    }
+
+    #[test]
+    fn hints_name_written_windows_and_prefer_the_guests_estimate() {
+        let (small, large) = ([0..1, 256..384], [0..1 << 20, 1 << 21..1 << 22]);
+        assert_eq!(hints(&small, &[2, 1]), [2, 0]);
+        assert_eq!(hints(&large, &[7, 9000, 7, 3]), [7, 3]);
+        assert_eq!(hints(&large, &[])[..4], [0, 32767, 1, 32766]);
+        assert_eq!(hints(&large, &[]).len(), HINTS_MAX);
+
+        let page = [4_u32, 1, 2, 99, 0, 3].map(u32::to_le_bytes).concat();
+        assert_eq!(
+            hinted_ranges(&page, 8 << 20),
+            [(0, 1 << 20), (3 << 19, 1 << 19)]
+        );
+        assert_eq!(saved(false)[1].0, HINTS_AT);
     }
 
     #[test]

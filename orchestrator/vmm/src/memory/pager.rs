@@ -6,8 +6,10 @@
 //! ```text
 //! image.json      what it serves; locked while the pager runs
 //! users/EXPORT    a link to a marker file of the VM or function that owns the volume; without any, the pager exits
+//!                 `EXPORT@SNAPSHOT` is a lasting user, to which the pager keeps its connections open
 //! ram             a link to the file, whose mount is detached and so vanishes with the pager
 //! working-set     the pages that were read first
+//! waited          the total time of all reads, in microseconds, as a little-endian `u64`
 //! ```
 
 mod fuse;
@@ -32,6 +34,7 @@ const CONFIG: &str = "image.json";
 const USERS: &str = "users";
 const FILE: &str = "ram";
 const WORKING_SET: &str = "working-set";
+const WAITED: &str = "waited";
 const START_WAIT_MAX: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const PIECE_BYTES: u32 = 4 << 20;
@@ -51,6 +54,8 @@ pub struct Image {
     pub working_set_pages: u32,
     /// The background fill starts at once, instead of after the working set is recorded.
     pub fills_at_once: bool,
+    /// The volume outlasts the guests that map the image, as that of a template or a function does.
+    pub is_lasting: bool,
 }
 
 impl Image {
@@ -66,6 +71,7 @@ impl Image {
             header_at: 0,
             working_set_pages: header.working_set_pages,
             fills_at_once: false,
+            is_lasting: false,
         }
     }
 
@@ -85,7 +91,8 @@ impl Image {
         tokio::task::spawn_blocking(move || image.download(&file)).await?
     }
 
-    async fn attach(&self, pagers: &Path, marker: &Path) -> io::Result<PathBuf> {
+    /// Keeps the image's pager running while `marker` exists, and returns its file.
+    pub async fn attach(&self, pagers: &Path, marker: &Path) -> io::Result<PathBuf> {
         let directory = pagers.join(&self.name);
         let (image, file, marker) = (self.clone(), directory.join(FILE), marker.to_owned());
         let config = directory.join(CONFIG);
@@ -111,10 +118,12 @@ impl Image {
                 fs::remove_dir_all(other)?;
             }
         }
-        let (user, config) = (
-            directory.join(USERS).join(self.export.as_str()),
-            directory.join(CONFIG),
-        );
+        let user = if self.is_lasting {
+            self.source()
+        } else {
+            self.export.as_str().to_owned()
+        };
+        let (user, config) = (directory.join(USERS).join(user), directory.join(CONFIG));
         fs::create_dir_all(directory.join(USERS))?;
         fs::remove_file(&user).ok();
         symlink(marker, user)?;
@@ -143,7 +152,7 @@ impl Image {
 
     /// Copies the image to a sparse file. It blocks.
     fn download(&self, target: &Path) -> io::Result<()> {
-        let (mut reader, file) = (self.open(self.export.as_str())?, File::create(target)?);
+        let (mut reader, file) = (self.open(self.source())?, File::create(target)?);
         for (at, len) in pieces(self.bytes) {
             for (at, _, data) in image::sparse(at, reader.read(self.at + at, len)?) {
                 file.write_all_at(&data.unwrap_or_default(), at)?;
@@ -152,13 +161,23 @@ impl Image {
         file.set_len(self.bytes)
     }
 
-    fn open(&self, export: &str) -> io::Result<Reader> {
+    fn source(&self) -> String {
+        format!("{}@{}", self.export.as_str(), self.snapshot)
+    }
+
+    fn open(&self, export: String) -> io::Result<Reader> {
         Reader::open(&Source {
-            export: format!("{export}@{}", self.snapshot),
+            export,
             server: self.server.clone(),
         })
         .map_err(io::Error::other)
     }
+}
+
+/// A marker that vanishes with this file, or with this process.
+pub fn while_this_process_runs(file: &Path) -> io::Result<PathBuf> {
+    Ok(fs::canonicalize("/proc/self")?
+        .join(format!("root{}", std::path::absolute(file)?.display())))
 }
 
 /// Whether this node can save a guest by pages. Without the capability, it could not read them from the hypervisor.
@@ -195,6 +214,12 @@ fn was_killed(directory: &Path) -> bool {
 /// It is only a hint, so an error leaves it empty.
 pub fn working_set(pagers: &Path, name: &str) -> Vec<u32> {
     page_numbers(&fs::read(pagers.join(name).join(WORKING_SET)).unwrap_or_default())
+}
+
+/// How long the guests that map an image have waited for its pages so far.
+pub fn waited(pagers: &Path, name: &str) -> Duration {
+    let bytes = fs::read(pagers.join(name).join(WAITED)).unwrap_or_default();
+    Duration::from_micros(bytes.first_chunk().copied().map_or(0, u64::from_le_bytes))
 }
 
 fn page_numbers(bytes: &[u8]) -> Vec<u32> {

@@ -112,7 +112,8 @@ impl Qemu {
             let said = qmp::tell(&folder, "query-status", json!({})).await?;
             match said["status"].as_str() {
                 Some("paused") => return Ok(()),
-                Some("inmigrate") => tokio::time::sleep(LOOK_EVERY).await,
+                // The device state of a mapped image loads within milliseconds.
+                Some("inmigrate") => tokio::time::sleep(LOOK_EVERY.min(began.elapsed() / 4)).await,
                 status => {
                     return Err(DriverError::Failed(format!(
                         "cannot load the memory: {status:?}"

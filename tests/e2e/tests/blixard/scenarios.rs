@@ -535,7 +535,7 @@ fn the_e2b_sdks_run_sandboxes() -> Result<()> {
 #[tier(full, memory)]
 #[requires(
     cluster,
-    "target/e2b",
+    "target/e2b/cli",
     "socat",
     "dnsmasq",
     "node",
@@ -546,6 +546,34 @@ fn the_e2b_sdks_run_sandboxes() -> Result<()> {
 #[test]
 fn sandboxes_build_templates_and_survive_faults() -> Result<()> {
     run("sandboxes", &["long"])
+}
+
+#[tier(full, memory)]
+#[requires(cluster, "target/e2b", "skopeo")]
+#[test]
+fn a_start_waits_for_few_store_requests() -> Result<()> {
+    run("start-path", &[])
+}
+
+#[tier(full, memory)]
+#[requires(cluster, "target/e2b/cli", "skopeo", "node")]
+#[test]
+fn sandboxes_avoid_the_reported_bugs_of_other_tools() -> Result<()> {
+    run("sandbox-reports", &[])
+}
+
+#[tier(full, workloads)]
+#[requires(
+    cluster,
+    "target/e2b",
+    "target/sandbox-image",
+    "target/sandbox-mirror",
+    "skopeo",
+    "umoci"
+)]
+#[test]
+fn the_debian_templates_install_packages_and_run_a_notebook() -> Result<()> {
+    run("sandbox-tools", &[])
 }
 
 #[tier(full, faults)]

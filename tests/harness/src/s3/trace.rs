@@ -9,7 +9,7 @@ const LINKS_MAX: usize = 1_000_000;
 
 #[derive(Debug, Default)]
 pub struct Trace {
-    /// Only keys that contain this text are traced. `None` until the first start.
+    /// `TEXT[!OTHER...]`: only keys that contain the text and none of the others are traced. `None` until the first start.
     filter: Option<String>,
     /// Distinguishes the requests of an earlier trace that are still in flight.
     generation: u64,
@@ -56,7 +56,8 @@ impl Trace {
     }
 
     pub(super) fn begin(&mut self, method: &str, key: &str) -> Option<Span> {
-        if !key.contains(self.filter.as_deref()?) {
+        let mut texts = self.filter.as_deref()?.split('!');
+        if !key.contains(texts.next()?) || texts.any(|it| key.contains(it)) {
             return None;
         }
         self.requests += 1;
@@ -95,7 +96,8 @@ mod tests {
         let mut trace = Trace::default();
         trace.start("");
         let earlier = trace.begin("GET", "a/earlier").unwrap();
-        trace.start("a/");
+        trace.start("a/!ping");
+        assert!(trace.begin("GET", "a/ping").is_none());
         trace.end(earlier);
         assert!(trace.begin("GET", "b/root").is_none());
         let slow = trace.begin("GET", "a/slow").unwrap();

@@ -97,6 +97,10 @@ impl Roster {
                 }
             }
         }
+        // A spare may run as soon as it is claimed, before the guard has the next roster.
+        roster
+            .placed
+            .extend(state.spares_on(me).filter(|_| !is_lost).map(|it| it.1));
         roster
     }
 

@@ -4,6 +4,7 @@ use blixard_api::definition::VmDefinition;
 use blixard_api::model::{DiskSpec, Name};
 use blixard_api::storage::Backing;
 use futures_util::future::{OptionFuture, join_all};
+use orchestrator_runtime::start_trace::{self, Trace};
 use orchestrator_state::{
     Change, Checkpoint, CheckpointChange, Define, Done, ForkedVolume, Memory, OperationKind, Phase,
     Role, SandboxChange, SnapshotChange, SnapshotPlan, State, TEMPLATE_SNAPSHOT, Vm, VmChange,
@@ -17,14 +18,14 @@ use crate::operations::{Fork, Recorder};
 use crate::storage::Storage;
 
 /// What a fork creates.
-struct Plan {
-    vm: Box<VmDefinition>,
+pub(in crate::agent) struct Plan {
+    pub(in crate::agent) vm: Box<VmDefinition>,
     /// Its disks, and any memory volume last.
-    volumes: Vec<ForkedVolume>,
+    pub(in crate::agent) volumes: Vec<ForkedVolume>,
     /// Set if the cluster has a record of the snapshot.
     snapshot: Option<Box<SnapshotPlan>>,
     /// What the memory of a checkpoint needs.
-    checkpoint: Option<Box<Checkpoint>>,
+    pub(in crate::agent) checkpoint: Option<Box<Checkpoint>>,
 }
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
@@ -36,6 +37,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         fork: &Fork,
         request_id: Option<String>,
     ) -> Result<Done, StepError> {
+        let mut trace = Trace::begin();
         let (source, mut plan, schema) = self.cluster.known().look(|state| {
             let source = state
                 .vms
@@ -54,6 +56,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             })
             .await?;
 
+        trace.mark(start_trace::Phase::Raft);
         let is_live = fork.snapshot.is_none() && !fork.with_memory;
         let frozen = OptionFuture::from(
             is_live.then(|| self.guests.freeze(&self.cluster, &self.disks, &source)),
@@ -74,12 +77,14 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         if let Some((_, Role::Template(_))) = &fork.role {
             self.seal_template(&mut plan).await?;
         }
+        trace.mark(start_trace::Phase::Store);
+        trace.hand_over(key.as_str());
         let result = plan.into_change(&source, fork, memory, schema);
         Ok(recorder.finish(request_id, vec![result]).await?)
     }
 
     /// Waits for all of them, also after a failure, so that no fork is still in flight during the cleanup.
-    pub(super) async fn fork_volumes(
+    pub(in crate::agent) async fn fork_volumes(
         &self,
         id: &str,
         volumes: &[ForkedVolume],
@@ -101,6 +106,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     ) -> Result<Memory, StepError> {
         let key = &source.spec.name;
         let bytes = match fork.snapshot.as_ref().zip(plan.checkpoint.as_ref()) {
+            // A template's snapshots never change.
+            Some((_, planned)) if source.template().is_some() => planned.bytes,
             Some((name, planned))
                 if self
                     .snapshots()
@@ -136,7 +143,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 }
 
 impl Plan {
-    fn new(state: &State, source: &Vm, key: &Name, fork: &Fork) -> Result<Self, StepError> {
+    pub(in crate::agent) fn new(
+        state: &State,
+        source: &Vm,
+        key: &Name,
+        fork: &Fork,
+    ) -> Result<Self, StepError> {
         let (from, name) = (&source.spec.name, fork.snapshot.as_deref());
         let checkpoint = match name.filter(|_| fork.with_memory) {
             Some(name) => Some(Box::new(state.checkpoint(from, name).cloned().ok_or_else(|| {

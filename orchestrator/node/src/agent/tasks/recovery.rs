@@ -108,7 +108,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 && (schema < 12
                     || matches!(
                         kind,
-                        OperationKind::Fork { .. } | OperationKind::Import { .. }
+                        OperationKind::Fork { .. }
+                            | OperationKind::Spare { .. }
+                            | OperationKind::Import { .. }
                     )) =>
             {
                 self.undo(id, kind).await
@@ -181,6 +183,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 );
                 purged.await.into_iter().collect()
             }
+            (OperationKind::Spare { name, volumes }, _) => {
+                self.remove_spare(id, name, volumes).await
+            }
             (OperationKind::Import { id }, _) => {
                 images::purge(&self.cluster, &self.disks, id).await
             }
@@ -206,7 +211,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     /// Repeats the fork with the operation's ID. That succeeds only if the volume is the operation's own, and it also
     /// settles a request that is still in flight.
-    async fn purge_fork(&self, id: &str, volume: &ForkedVolume) -> Result<(), StepError> {
+    pub(in crate::agent) async fn purge_fork(
+        &self,
+        id: &str,
+        volume: &ForkedVolume,
+    ) -> Result<(), StepError> {
         let name: &Name = &volume.name;
         let owner = name
             .as_str()

@@ -233,6 +233,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         self.disks.remove_snapshot(&volume.name, name).await.ok();
         // The disks may be forked without this memory.
         self.guests.sync(&self.cluster, vm).await;
+        let hot = self.guests.hot_memory(vm, &paging).await;
         // This shortens the pause.
         try_join_all(vm.spec.disks.iter().map(|it| self.disks.drain(&it.name))).await?;
 
@@ -240,7 +241,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         self.hypervisor.pause(&instance).await?;
         let write_max = STALL_MAX + Duration::from_secs(vm.spec.memory_mb / COPY_MB_PER_S_MIN);
         let (bytes, _) = tokio::select! {
-            written = Box::pin(volume.write(&self.hypervisor, &instance, &paging)) => written?,
+            written = Box::pin(volume.write(&self.hypervisor, &instance, &paging, &hot)) => written?,
             () = self.wanted_otherwise(vm) => return Err(changing(key)),
             () = sleep(write_max) => return Err(StepError::Unavailable("the memory was not saved in time; check the store".to_owned())),
         };

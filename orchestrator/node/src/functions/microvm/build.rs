@@ -129,6 +129,9 @@ impl MicroVms {
             },
         )
         .await?;
+        let snapshot = self.snapshots.get(&self.disks.socket, version).await?;
+        self.store_working_set(&snapshot, super::snapshots::WITH_START_SET)
+            .await?;
         for part in &parts {
             self.disks.release(&volume(&version.id, part)).await?;
         }

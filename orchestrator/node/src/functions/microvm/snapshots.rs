@@ -1,7 +1,8 @@
 //! Maps the snapshots of versions into this node. Their memory and disk are files of [pagers](orchestrator_vmm::memory::pager), so an
 //! instance fetches only the pages that it touches.
 //!
-//! After a version's first invocation, the pages that it needed are appended to its memory volume as a working set.
+//! The pages that an instance needs are appended to the version's memory volume as a working set: first those of the start that
+//! ends its build, and later also those of its first invocation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -33,8 +34,9 @@ use orchestrator_vmm::memory::pager;
 use orchestrator_vmm::memory::pager::Image;
 use orchestrator_vmm::memory::{Capture, PAGE_BYTES, offset_of};
 
-/// The snapshot of a memory volume that also has a working set.
+/// The snapshots of a memory volume that also have a working set: that of an invocation, and that of a start alone.
 const WITH_WORKING_SET: &str = "working-set";
+pub(super) const WITH_START_SET: &str = "start-set";
 /// Long enough for a node without pagers to download the files.
 const OPEN_WAIT_MAX: Duration = Duration::from_secs(240);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -105,16 +107,20 @@ impl Snapshots {
     async fn map(&self, server: &Path, version: &Version) -> io::Result<Arc<Snapshot>> {
         let (directory, ram_bytes) = (self.scratch()?, version.memory_mb << 20);
         let open = |part, snapshot| opener(server, &volume(&version.id, part), snapshot);
-        let (memory, disk, state) = (
-            open("memory", WITH_WORKING_SET),
-            open("disk", SNAPSHOT),
-            open("state", SNAPSHOT),
-        );
+        let (disk, state) = (open("disk", SNAPSHOT), open("state", SNAPSHOT));
+        let header = |snapshot| {
+            let memory = open("memory", snapshot);
+            spawn_blocking(move || {
+                Some((
+                    snapshot,
+                    Header::parse(memory().ok()?.read(ram_bytes, PAGE_BYTES).ok()?).ok()??,
+                ))
+            })
+        };
         let state_file = directory.path().join("state");
-        let (header, disk_bytes, state) = tokio::try_join!(
-            spawn_blocking(
-                move || Header::parse(memory().ok()?.read(ram_bytes, PAGE_BYTES).ok()?).ok()?
-            ),
+        let (invoked, started, disk_bytes, state) = tokio::try_join!(
+            header(WITH_WORKING_SET),
+            header(WITH_START_SET),
             spawn_blocking(move || disk().map(|it| it.size_bytes())),
             spawn_blocking(move || {
                 let mut reader = state()?;
@@ -127,24 +133,24 @@ impl Snapshots {
             }),
         )?;
         state?;
-        let image = |part, bytes, header: Option<Header>| Image {
+        let image = |part, bytes, header: Option<(&str, Header)>| Image {
             name: volume(&version.id, part).to_string(),
             export: volume(&version.id, part).into(),
-            snapshot: header.map_or(SNAPSHOT, |_| WITH_WORKING_SET).to_owned(),
+            snapshot: header.map_or(SNAPSHOT, |it| it.0).to_owned(),
             server: server.to_owned(),
             at: 0,
             bytes,
             header_at: bytes,
-            working_set_pages: header.map_or(0, |it| it.working_set_pages),
-            fills_at_once: part == "memory" && header.is_none(),
+            working_set_pages: header.map_or(0, |it| it.1.working_set_pages),
+            fills_at_once: part == "memory" && invoked.is_none(),
+            is_lasting: true,
         };
         let (memory, disk) = (
-            image("memory", ram_bytes, header),
+            image("memory", ram_bytes, invoked.or(started)),
             image("disk", disk_bytes?, None),
         );
         // This path vanishes with the daemon, as its instances do.
-        let marker =
-            fs::canonicalize("/proc/self")?.join(format!("root{}", directory.path().display()));
+        let marker = pager::while_this_process_runs(directory.path())?;
         let (pagers, files) = (
             self.pagers(),
             ["memory", "disk"].map(|it| directory.path().join(it)),
@@ -158,9 +164,14 @@ impl Snapshots {
             memory,
             used_ms: now_ms().into(),
             was_invoked: false.into(),
-            needs_working_set: header.is_none().into(),
+            needs_working_set: invoked.is_none().into(),
             boot: OnceCell::new(),
         }))
+    }
+
+    /// How long the instances of this version have waited for their memory so far.
+    pub(super) fn waited(&self, snapshot: &Snapshot) -> Duration {
+        pager::waited(&self.pagers(), &snapshot.memory.name)
     }
 
     fn pagers(&self) -> PathBuf {
@@ -250,7 +261,9 @@ impl MicroVms {
                     && snapshot.needs_working_set.swap(false, Ordering::Relaxed)
                     && !cluster.known().look(|state| state.is_shared(&id));
                 // Another node may be doing the same, and then takes the volume from this one.
-                if is_due && let Err(error) = self.store_working_set(&snapshot.memory).await {
+                if is_due
+                    && let Err(error) = self.store_working_set(&snapshot, WITH_WORKING_SET).await
+                {
                     tracing::info!(%error, version = %id, "cannot store the working set of a function version");
                 }
             }
@@ -262,13 +275,16 @@ impl MicroVms {
         }
     }
 
-    async fn store_working_set(
+    /// Stores the pages that this node's instances have needed so far, in a snapshot named `set`.
+    pub(super) async fn store_working_set(
         &self,
-        memory: &Image,
+        snapshot: &Snapshot,
+        set: &str,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let memory = &snapshot.memory;
         let (name, ram_bytes): (&Name, _) = (&memory.export, memory.bytes);
         // The pager saves its list a few times per second.
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
         let working_set = pager::working_set(&self.snapshots.pagers(), &memory.name);
         if working_set.is_empty()
             || self
@@ -276,7 +292,7 @@ impl MicroVms {
                 .list_snapshots(name)
                 .await?
                 .iter()
-                .any(|it| it.name == WITH_WORKING_SET)
+                .any(|it| it.name == set)
         {
             return Ok(());
         }
@@ -296,7 +312,7 @@ impl MicroVms {
                     .map(<[u8]>::to_vec)
             }),
         };
-        let writes = image::writes(Header::new(0, &capture)?, capture, true);
+        let writes = image::writes(Header::new(0, &capture)?, capture, true, &[]);
         let writes = writes.map(move |it| it.map(|(at, len, data)| (ram_bytes + at, len, data)));
         let size_gb = ((ram_bytes + RAM_AT) >> 20) as f64 / 1024.0;
         self.disks.open(name, Generation(now_ms())).await?;
@@ -310,7 +326,7 @@ impl MicroVms {
                 })
                 .await?;
             self.disks.patch(name, Box::new(writes)).await?;
-            Ok(self.disks.take_snapshot(name, WITH_WORKING_SET).await?)
+            Ok(self.disks.take_snapshot(name, set).await?)
         };
         let stored = stored.await;
         self.disks.release(name).await?;

@@ -10,24 +10,26 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{sleep, spawn};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::fuse::{self, Read};
 use super::readahead::{BLOCK_PAGES, Faults};
 use super::sources::{Sources, lock};
-use super::{FILE, Image, WORKING_SET, lock_all, page_numbers, pieces};
-use crate::memory::image::{INDEX_AT, WORKING_SET_AT};
+use super::{FILE, Image, WAITED, WORKING_SET, lock_all, page_numbers, pieces};
+use crate::memory::image::{
+    HINTS_AT, INDEX_AT, RAM_AT, WINDOW_BYTES, WORKING_SET_AT, hinted_ranges,
+};
 use crate::memory::{PAGE_BYTES, offset_of};
 
-/// Faults cluster, so a miss has GlideFS fetch this much around it in one round trip to the store.
-const WINDOW_BYTES: u32 = 512 << 10;
 const WORKERS: usize = 8;
 const QUEUE_MAX: usize = 4096;
+const CONNECT_INTERVAL: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(250);
 /// The working set is what the guest touches in the first 30 s. A VM that suspends again by then fetches nothing else.
 const RECORDING_TICKS: u64 = 120;
@@ -40,11 +42,12 @@ struct Pager {
     /// The image's working set, by page number.
     prefetched: OnceLock<Mutex<BTreeMap<u32, Vec<u8>>>>,
     faults: Mutex<Faults>,
-    pending: Mutex<BTreeMap<u64, Read>>,
+    pending: Mutex<BTreeMap<u64, (Read, Instant)>>,
     requests: AtomicU64,
     windows: Mutex<std::collections::BTreeSet<u64>>,
     /// Blocks to read into the page cache.
     ahead: SyncSender<u32>,
+    waited: Mutex<(Duration, File)>,
 }
 
 /// Returns when no VM uses the image.
@@ -66,6 +69,15 @@ fn serve(directory: &Path) -> io::Result<Option<File>> {
         requests: AtomicU64::new(0),
         windows: Mutex::default(),
         ahead,
+        waited: Mutex::new((Duration::ZERO, File::create(directory.join(WAITED))?)),
+    });
+    let shared = Arc::clone(&pager);
+    spawn(move || {
+        shared.prefetch_hints();
+        loop {
+            shared.sources.connect_ahead(WORKERS);
+            sleep(CONNECT_INTERVAL);
+        }
     });
     for (pager, requests) in std::iter::repeat_n(
         (Arc::clone(&pager), Arc::new(Mutex::new(requests))),
@@ -79,7 +91,7 @@ fn serve(directory: &Path) -> io::Result<Option<File>> {
         pager.sources.image.bytes,
         move |read| {
             let id = shared.requests.fetch_add(1, Ordering::Relaxed);
-            lock(&shared.pending).insert(id, read);
+            lock(&shared.pending).insert(id, (read, Instant::now()));
             queue.send(id).ok();
         },
     )?;
@@ -110,7 +122,10 @@ impl Pager {
             .prefetched
             .get_or_init(|| Mutex::new(self.fetch_working_set()));
         for id in std::iter::from_fn(|| lock(requests).recv().ok()) {
-            let Some((at, len)) = lock(&self.pending).get(&id).map(|it| (it.at, it.len)) else {
+            let Some((at, len, since)) = lock(&self.pending)
+                .get(&id)
+                .map(|(it, since)| (it.at, it.len, *since))
+            else {
                 continue;
             };
             let fault = u32::try_from(at / offset_of(1))
@@ -126,9 +141,30 @@ impl Pager {
             }
             let data = hit.unwrap_or_else(|| self.fetch(at, len));
             let read = lock(&self.pending).remove(&id);
-            if let Some(read) = read {
+            if let Some((read, _)) = read {
                 read.reply.data(&data);
             }
+            if fault.is_some() {
+                let (total, file) = &mut *lock(&self.waited);
+                *total += since.elapsed();
+                file.write_all_at(
+                    &u64::try_from(total.as_micros())
+                        .unwrap_or(u64::MAX)
+                        .to_le_bytes(),
+                    0,
+                )
+                .ok();
+            }
+        }
+    }
+
+    /// Has GlideFS fetch what the guest is likely to need, all at once. Only a VM's image has hints.
+    fn prefetch_hints(&self) {
+        let image = &self.sources.image;
+        if image.at == RAM_AT {
+            let ranges = hinted_ranges(&self.sources.read(HINTS_AT, PAGE_BYTES), image.bytes);
+            self.sources
+                .retry(|it| it.prefetch_all(ranges.iter().map(|(at, len)| (image.at + at, *len))));
         }
     }
 
@@ -229,17 +265,22 @@ impl Pager {
                 .find_map(|it| u64::from_str_radix(it.strip_prefix("SigPnd:")?.trim(), 16).ok());
             signals.is_some_and(|it| it & (1 << (libc::SIGKILL - 1)) != 0)
         };
-        for (_, read) in lock(&self.pending).extract_if(.., |_, it| is_killed(it.thread)) {
+        for (_, (read, _)) in lock(&self.pending).extract_if(.., |_, it| is_killed(it.0.thread)) {
             read.reply.error(fuser::Errno::EIO);
         }
     }
 
     /// Without a working set, a guest waits for the store at almost every fault, so an early fill does not yield to it.
     fn fill(&self) {
-        lock(self.prefetched.wait()).clear();
         let image = &self.sources.image;
+        if image.fills_at_once {
+            return self.sources.retry(|it| {
+                it.prefetch_all(pieces(image.bytes).map(|(at, len)| (image.at + at, len)))
+            });
+        }
+        lock(self.prefetched.wait()).clear();
         for (at, len) in pieces(image.bytes) {
-            for _ in (0..QUIET_WAITS_MAX).filter(|_| !image.fills_at_once) {
+            for _ in 0..QUIET_WAITS_MAX {
                 let before = self.requests.load(Ordering::Relaxed);
                 sleep(QUIET);
                 if self.requests.load(Ordering::Relaxed) == before {

@@ -53,6 +53,30 @@ impl Sources {
         lock(&self.idle).retain(|it| users.contains(&it.0));
     }
 
+    /// Opens connections to a lasting user until `count` are idle, because each waits for the store.
+    pub(super) fn connect_ahead(&self, count: usize) {
+        if !self
+            .users()
+            .is_ok_and(|all| all.iter().any(|it| is_lasting(it)))
+        {
+            return;
+        }
+        let missing = count.saturating_sub(
+            lock(&self.idle)
+                .iter()
+                .filter(|it| is_lasting(&it.0))
+                .count(),
+        );
+        std::thread::scope(|scope| {
+            for _ in 0..missing {
+                scope.spawn(|| {
+                    let connection = self.connect(0);
+                    lock(&self.idle).extend(connection);
+                });
+            }
+        });
+    }
+
     pub(super) fn read(&self, at: u64, len: u32) -> Vec<u8> {
         self.retry(|it| it.read(at, len).map(<[u8]>::to_vec))
     }
@@ -82,13 +106,23 @@ impl Sources {
 
     fn connect(&self, attempt: usize) -> io::Result<(String, Reader)> {
         let mut users = self.users()?;
+        users.sort_by_key(|it| !is_lasting(it));
         let export = users.swap_remove(
             attempt
                 .checked_rem(users.len())
                 .ok_or(ErrorKind::NotFound)?,
         );
-        self.image.open(&export).map(|it| (export, it))
+        let source = if is_lasting(&export) {
+            export.clone()
+        } else {
+            format!("{export}@{}", self.image.name)
+        };
+        self.image.open(source).map(|it| (export, it))
     }
+}
+
+fn is_lasting(user: &str) -> bool {
+    user.contains('@')
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
