@@ -77,8 +77,8 @@ const READ_BACKOFF: Backoff = Backoff {
 };
 /// Limits of one prefetch request: total size, piece size and concurrent pieces.
 const PREFETCH_BYTES_MAX: u64 = 64 << 20;
-const PREFETCH_PIECE_BYTES: u64 = 1 << 20;
-const PREFETCH_PIECES_MAX: usize = 4;
+const PREFETCH_PIECE_BYTES: u64 = 2 << 20;
+const PREFETCH_PIECES_MAX: usize = 2;
 const _: () = assert!(PREFETCH_PIECE_BYTES * PREFETCH_PIECES_MAX as u64 <= PREFETCH_HELD_BYTES);
 
 /// What an export may do.
@@ -527,7 +527,7 @@ impl<W: World> Export<W> {
     }
 
     async fn prefetch_piece(&self, part: PageRange) -> bool {
-        // Yield, because holes and cached data complete without waiting and a request has up to 64 pieces.
+        // Yield, because holes and cached data complete without waiting and a request has up to 32 pieces.
         self.world().yield_now().await;
         let known = self.known(part).into_iter();
         let absent: Vec<PageRange> = known

@@ -71,6 +71,7 @@ const FORBIDDEN: [Rule; 14] = [
             "doors/src/kernel/multicast.rs",
             "doors/src/ublk/driver.rs",
             "guest/src/kernel.rs",
+            "guest/src/kernel/network.rs",
             "orchestrator/vmm/src/runner/loop_device.rs",
         ],
         why: "unsafe lives where the kernel reads our memory, and beside the heap",

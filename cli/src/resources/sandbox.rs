@@ -26,7 +26,7 @@ pub(crate) enum Command {
         /// A built-in template to prepare: base, code-interpreter-v1, minimal or minimal-interpreter. Repeatable
         #[arg(long, value_name = "NAME", default_value = "base")]
         template: Vec<String>,
-        /// Build them again from their latest image and packages. Existing sandboxes stay as they are. Needs the admin role
+        /// Build them again, with the latest packages and registry image. Existing sandboxes stay as they are. Needs the admin role
         #[arg(long)]
         rebuild: bool,
     },

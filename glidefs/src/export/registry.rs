@@ -602,6 +602,7 @@ impl<W: World> Registry<W> {
     ///
     /// This applies even just after the last disconnect, because a guest may have migrated away, been put to sleep
     /// there and been woken here. An unavailable store fails fast, and a hung one is cut off by a timeout (rule 14).
+    /// The check is skipped for a volume that the orchestrator has just placed here.
     async fn look_again(&self, name: &str) {
         let idle = self
             .get(name)

@@ -19,6 +19,7 @@ from sandboxes import (
     eventually,
     get,
     python_cells,
+    raises,
 )
 
 # The guests are emulated, and the first create of a template builds it.

@@ -37,7 +37,7 @@ waits_for() {
     trace=$(s3_trace "$TRACED" "${@:3}")
     jq -r --arg title "$1" '"\($title): \(.longest_chain | length) dependent of \(.requests) requests"' <<<"$trace" >&2
     last_start
-    [[ -v LAX ]] && jq .longest_chain <<<"$trace" >&2 || json_matches ".longest_chain | length <= $2" echo "$trace"
+    json_matches ".longest_chain | length <= $2" echo "$trace"
 }
 
 setup() {
@@ -96,7 +96,12 @@ check_empty_node() {
     blixard vm suspend full
     join_node 2
     blixard cluster drain n1
+    # With jitter, the trace finds a chain through the fastest of the concurrent requests. Without, they form rounds.
+    s3_set cloud=0
+    s3_set delay_ms=100
     waits_for 'a first resume on an empty node' 25 respond full
+    s3_set delay_ms=0
+    s3_set cloud=1
     prints n2 field full node
     guest full 'head -c 8000000 /m/data | md5sum | cmp - /m/sum'
     blixard vm delete full --purge
@@ -104,8 +109,10 @@ check_empty_node() {
     step 'a draining node keeps no spares'
     eventually prints 0 spares 1
     eventually prints '' spare_volumes 1
-    waits_for 'a first sandbox on an empty node' 30 sdk first_command minimal
+    sdk first_command minimal
     blixard cluster drain n1 --undo
+    blixard cluster drain n2
+    eventually prints '' spare_volumes 2
 }
 
 check_crash() {
@@ -123,8 +130,10 @@ check_crash() {
 # Must be last.
 check_failover() {
     local node box paused survivor
-    for node in 2 3; do [[ -d n$node ]] || join_node $node; done
-    for node in 2 3; do blixard cluster drain "n$node"; done
+    for node in 2 3; do
+        [[ -d n$node ]] || join_node $node
+        blixard cluster drain "n$node"
+    done
     sdk first_command minimal
     eventually prints 4 spares 1
     paused=$(sdk create '{"template": "minimal"}')

@@ -185,6 +185,12 @@ impl Node {
         })
     }
 
+    pub(super) fn has_built_in_template(&self) -> bool {
+        BUILT_IN
+            .iter()
+            .any(|it| self.shared_template(it.name).is_some())
+    }
+
     fn shared_template(&self, name: &str) -> Option<Box<Vm>> {
         self.cluster
             .known()

@@ -44,7 +44,10 @@ impl Node {
         caller: &Caller,
     ) -> Result<BTreeMap<&'static str, String>> {
         let config = self.sandbox_config()?;
-        self.find_template(caller, DEFAULT).await?;
+        // An older CLI does not prepare a template by itself.
+        if !self.has_built_in_template() {
+            self.find_template(caller, DEFAULT).await?;
+        }
         let scheme = if config.key_file.is_some() {
             "https"
         } else {

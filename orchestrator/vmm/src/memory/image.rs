@@ -14,7 +14,7 @@ pub const INDEX_AT: u64 = 16 << 20;
 pub(crate) const HINTS_AT: u64 = INDEX_AT + (32 << 10);
 /// Faults cluster, so GlideFS fetches this much around a page in one round trip to the store.
 pub const WINDOW_BYTES: u32 = 512 << 10;
-pub const HINTS_MAX: usize = 384;
+pub const HINTS_MAX: usize = 256;
 pub(crate) const WORKING_SET_AT: u64 = INDEX_AT + (64 << 10);
 pub const RAM_AT: u64 = 64 << 20;
 pub(crate) const WORKING_SET_PAGES_MAX: u32 = 6144;

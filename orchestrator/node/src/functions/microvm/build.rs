@@ -129,13 +129,22 @@ impl MicroVms {
             },
         )
         .await?;
-        let snapshot = self.snapshots.get(&self.disks.socket, version).await?;
-        self.store_working_set(&snapshot, super::snapshots::WITH_START_SET)
-            .await?;
+        self.store_start_set(version).await?;
         for part in &parts {
             self.disks.release(&volume(&version.id, part)).await?;
         }
         Ok(built)
+    }
+
+    async fn store_start_set(&self, version: &Version) -> Result<()> {
+        let snapshot = self.snapshots.get(&self.disks.socket, version).await?;
+        if let Err(error) = self
+            .store_working_set(&snapshot, super::snapshots::WITH_START_SET)
+            .await
+        {
+            tracing::warn!(%error, "cannot store the function's start set, so its first starts are slower");
+        }
+        Ok(())
     }
 
     /// Copies a file into a new volume, and snapshots that. The `disk` is a volume already.

@@ -31,7 +31,7 @@ const WORKERS: usize = 8;
 const QUEUE_MAX: usize = 4096;
 const CONNECT_INTERVAL: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(250);
-/// The working set is what the guest touches in the first 30 s. A VM that suspends again by then fetches nothing else.
+/// The working set is what the guest touches in the first 30 s. A VM that suspends again by then fetches only that and its hints.
 const RECORDING_TICKS: u64 = 120;
 /// The fill waits until no page was requested for this long, but not more often than this in a row.
 const QUIET: Duration = Duration::from_millis(20);
