@@ -203,12 +203,14 @@ const NODE: &Layers = &[
     ("functions", &["guest", "storage"]),
     ("operations", &["agent", "guest"]),
     ("snapshots", &["agent", "storage"]),
+    ("spares", &["agent", "guest", "operations"]),
     (
         "agent",
         &[
             "guest",
             "operations",
             "snapshots",
+            "spares",
             "storage",
             "volume_locks",
         ],

@@ -331,13 +331,17 @@ def volumes(outsider):
         eventually(lambda: box.sandbox_id not in listed())
     with Sandbox.create(**options, request_timeout=300) as box:
         equal(box.files.read("/data/note"), "expired\n")
-    equal([Volume.destroy("work", request_timeout=300) for _ in range(2)], [True, False])
+    equal(
+        [Volume.destroy("work", request_timeout=300) for _ in range(2)], [True, False]
+    )
 
 
 def out_of_memory(name):
     box = connect(name)
     with raises(e2b.CommandExitException, "ran out of memory"):
-        box.commands.run("python3 -c 'all = [b\"x\" * 9**7 for _ in range(9**7)]'", timeout=300)
+        box.commands.run(
+            "python3 -c 'all = [b\"x\" * 9**7 for _ in range(9**7)]'", timeout=300
+        )
     with raises(e2b.CommandExitException, "code 137"):
         try:
             box.commands.run("kill -9 $$")
