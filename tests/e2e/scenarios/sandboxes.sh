@@ -109,7 +109,7 @@ check_cli() {
     shows tool e2b sandbox info "$box"
     prints built e2b sandbox exec "$box" cat /built
     exits 3 e2b sandbox exec "$box" 'exit 3'
-    json_matches 'any(.logger == "cluster") and any(.message | contains("cat /built")) and any(.level | contains("ERROR"))' \
+    json_matches 'any(.logger == "cluster") and any(.message | contains("cat /built")) and any(.level == "error")' \
         jq -s . <(e2b sandbox logs "$box" --format json)
     eventually shows memUsed e2b sandbox metrics "$box" --format json
     e2b sandbox pause "$box"

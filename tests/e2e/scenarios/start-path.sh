@@ -24,6 +24,7 @@ last_start() { curl -fsS --unix-socket "$BLIXARD_SOCKET" 'http://localhost/v1/st
 # without_store COMMAND...: the command must succeed while no store request is answered.
 without_store() {
     eventually is_quiet
+    # shellcheck disable=SC2119
     cut_store
     "$@"
     restore_store
