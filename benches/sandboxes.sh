@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Measures sandboxes on three nodes, through the Python E2B SDK. The store is a local directory.
+# Measures sandboxes of the template `minimal` on three nodes, through the Python E2B SDK.
 #
 # Run as root, after `scripts/test wheels` and `scripts/test e2b`: BIN=target/release bash benches/sandboxes.sh [PART...]
 #   start    create to first command, beside a Python function's cold start and a boot of the image `sandbox`; STARTS samples
@@ -23,7 +23,7 @@ count, concurrency, ending = sys.argv[1:]
 
 def start(_):
     began = time.monotonic()
-    box = Sandbox.create(timeout=3600)
+    box = Sandbox.create("minimal", timeout=3600)
     box.commands.run("true")
     seconds = time.monotonic() - began
     if ending == "pause":
@@ -47,6 +47,13 @@ median() { jq -s 'sort[length / 2 | floor]' "$1"; }
 wait_for_zero() {
     eventually json_matches 'all(.grants == {})' blixard --json fn list
     sleep 1
+}
+
+report_phases() {
+    local node
+    for node in 1 2 3; do curl -fsS --unix-socket "n$node/blixard.sock" 'http://localhost/v1/starts?limit=100'; done |
+        jq -rs 'add | group_by(.kind)[] | .[0].kind as $kind | map(.phases_ms | to_entries[]) | group_by(.key) |
+            "median phases of a \($kind), in ms: " + (map("\(.[0].key) \(map(.value) | sort[length / 2 | floor] | round)") | join(", "))'
 }
 
 time_boot() {
@@ -73,6 +80,7 @@ bench_start() {
     for name in sandbox function boot; do report $name; done
     printf 'sandbox / function: %.2f (target: at most 1.5)\n' "$(jq -n "$(median sandbox) / $(median function)")"
     printf 'sandbox / boot: %.3f (target: at most 0.1)\n' "$(jq -n "$(median sandbox) / $(median boot)")"
+    report_phases
     blixard fn delete python >&2
 }
 
@@ -94,7 +102,7 @@ count_requests() {
     sleep 30
     before=$(store_requests)
     sleep "$WINDOW"
-    echo "$1 paused sandboxes: $(($(store_requests) - before)) store requests in $WINDOW s, $(pgrep -c -r R,S,D qemu || true) QEMU processes"
+    echo "$1 paused sandboxes: $(($(store_requests) - before)) store requests in $WINDOW s, $(pgrep -c -r R,S,D qemu || true) QEMU processes, counting spares"
 }
 
 bench_paused() {
@@ -107,7 +115,7 @@ bench_paused() {
 for part; do declare -F "bench_$part" >/dev/null || fail "unknown part '$part'; choose start, burst or paused"; done
 start_cluster 3
 blixard cluster settings --memory-overcommit 300 --vcpus-per-cpu 50 >/dev/null
-variables=$(blixard sandbox env)
+variables=$(blixard sandbox env --template minimal)
 eval "$variables"
 for part; do
     step "$part"

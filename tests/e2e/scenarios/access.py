@@ -21,9 +21,9 @@ viewer GET settings recovery-points kinds gitops gitops/_ backups backups/_ buck
 viewer GET deployments/_ ingresses/_ namespaces/_ networks/_ secrets/_ services/_
 viewer GET volumes/_ functions/_/details vms/_/egress
 viewer POST plan validate dry-run apply functions/_/logs
-viewer* GET storage last-known doctor /metrics
+viewer* GET storage last-known doctor starts /metrics
 operator GET vms/_/console vms/_/agent vms/_/ports/_ images/_/_ image-import
-operator GET function-deploy image-build
+operator GET function-deploy image-build sandbox-template
 operator POST vms vms/_/want vms/_/restart vms/_/migrate vms/_/fork vms/_/snapshots
 operator POST vms/_/checkpoints vms/_/restore sandbox-environment
 operator POST vms/_/console deployments/_/restart deployments/_/scale
