@@ -54,6 +54,10 @@ impl Metrics {
             "Time until the guest agent responds, by kind of start and by phase: raft, store, hypervisor, paging or guest",
             self.start_phases.clone(),
         );
+        // Start at zero, so that a rate includes the first request.
+        for result in ["hit", "miss"] {
+            self.spares.get_or_create(&[("result", result)]).inc_by(0);
+        }
         all.register(
             "sandbox_spare_requests",
             "Sandbox creates on this node, by whether a spare was ready: hit or miss",

@@ -262,6 +262,7 @@ impl Link {
             .sender
             .send(Message::Open(call.request(Process::default())))
             .await?;
+        session.sender.send(Message::Eof).await?;
         loop {
             match session.receiver.next().await? {
                 Message::Data(data) if reply.len() < DATA_BYTES_MAX => reply.extend(data),

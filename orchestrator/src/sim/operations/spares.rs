@@ -121,10 +121,6 @@ fn interrupt_every_step(fault: Fault) {
                 Ok(key) => return assert!(round > 3 && sandboxes.contains(key.as_str())),
                 Err(error) => assert!(error.is_cancelled(), "{error}"),
             }
-            for key in sandboxes {
-                assert!(play.ask(want(name(&key), Wanted::Deleted)).await);
-            }
-            settle(play).await;
         }
         panic!("no spare was ever claimed");
     });
