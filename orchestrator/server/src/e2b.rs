@@ -46,6 +46,9 @@ const AGENT_VERSION: &str = "0.6.4";
 const ACCESS: &str = "blixard sandbox access token";
 const TRAFFIC: &str = "blixard sandbox traffic token";
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(600);
+/// A sandbox may have paused while its server was starting.
+const WOKEN_PORT_WAIT_MAX: Duration = Duration::from_secs(10);
+const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 type Result<T> = std::result::Result<T, ApiError>;
 
@@ -171,7 +174,8 @@ impl E2b {
         }
         let (vm, sandbox) = find()?;
         authorize(&sandbox, port, &request)?;
-        if vm.wakes_on_traffic() && !is_health {
+        let wakes = vm.wakes_on_traffic() && !is_health;
+        if wakes {
             node.commit(VmChange::Wake {
                 vm: vm.spec.name.clone(),
             })
@@ -190,7 +194,7 @@ impl E2b {
         };
         let path = request.uri().path().to_owned();
         let served = match path.rsplit_once('/').unwrap_or_default() {
-            _ if port.get() != AGENT_PORT => guest.proxy(port, request).await,
+            _ if port.get() != AGENT_PORT => guest.proxy(port, request, wakes).await,
             ("", "health") => Ok(StatusCode::NO_CONTENT.into_response()),
             ("", "files") => transfer::serve(guest.clone(), request).await,
             ("/process.Process", method) => {
@@ -234,7 +238,12 @@ impl Guest {
         }
     }
 
-    async fn proxy(&self, port: NonZeroU16, mut request: Request) -> Result<Response> {
+    async fn proxy(
+        &self,
+        port: NonZeroU16,
+        mut request: Request,
+        has_woken: bool,
+    ) -> Result<Response> {
         let failed = |why: &dyn std::fmt::Display| {
             ApiError::new(
                 StatusCode::BAD_GATEWAY,
@@ -268,7 +277,15 @@ impl Guest {
             Ok(stream) => stream,
             Err(_) => {
                 self.node.wait_for_agent(&self.vm).await?;
-                connect().await.map_err(|it| failed(&it))?
+                let began = tokio::time::Instant::now();
+                loop {
+                    match connect().await {
+                        Err(_) if has_woken && began.elapsed() < WOKEN_PORT_WAIT_MAX => {
+                            tokio::time::sleep(PORT_RETRY_INTERVAL).await;
+                        }
+                        connected => break connected.map_err(|it| failed(&it))?,
+                    }
+                }
             }
         };
         let (mut sender, connection) =

@@ -374,6 +374,14 @@ def auto_pause():
         equal(output(box, "echo awake"), "awake")
         verify_state(box.sandbox_id)
 
+        # The request that resumes it waits for a server that was still starting.
+        box.set_timeout(LIFETIME)
+        box.files.write("late/index.html", "late")
+        box.commands.run("sleep 6; httpd -f -p 8001 -h late", background=True)
+        box.set_timeout(1)
+        eventually(lambda: box.get_info().state == "paused")
+        equal(get(box, 8001), (200, b"late"))
+
 
 def migration(name):
     box = connect(name)
