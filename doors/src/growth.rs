@@ -45,7 +45,7 @@ pub(crate) fn watch(
     });
 }
 
-fn describe(source: &Source) -> Option<Found> {
+pub(crate) fn describe(source: &Source) -> Option<Found> {
     let stream = UnixStream::connect(&source.server).ok()?;
     stream.set_read_timeout(Some(RESPONSE_WAIT_MAX)).ok()?;
     wire::describe(stream, &source.export).ok()

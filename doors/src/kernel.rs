@@ -9,41 +9,70 @@
 //! This process replaces each dead socket. The kernel holds requests meanwhile, and resends those in flight at its next
 //! timeout check, up to 30 s after the server returns. Debian's `nbd-client` (3.24) neither enables this nor
 //! reconnects.
+//!
+//! I/O does not pass through this process, so it continues if the process dies. Only a reconnect needs a new process, which
+//! finds the device through its record.
 
+mod control;
 mod multicast;
 mod netlink;
 
 use std::io;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::netlink::{GENERIC, SocketAddrNetlink};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
-
-use crate::{ServeError, Source, growth, link};
-use netlink::{Device, Family};
+use crate::dial::{Dialer, SharedRecord};
+use crate::link::{self, lock};
+use crate::record::{self, Driver, Record};
+use crate::{ServeError, Source, growth};
+use control::Kernel;
+use netlink::{Address, Device};
 
 /// How long requests wait for a reconnect before they fail. The kernel's counter has 32 bits.
 const DEAD_SECONDS: u64 = 30 * 24 * 60 * 60;
-/// Larger than any netlink message read here.
-const MESSAGE_BYTES: usize = 8192;
-/// Interval between checks for a disconnected device.
-const LOOK_EVERY: Timespec = Timespec {
-    tv_sec: 0,
-    tv_nsec: 500_000_000,
-};
 
 /// A connected NBD device.
 #[derive(Debug)]
 pub struct KernelDevice {
-    source: Source,
-    device: Device,
-    path: PathBuf,
-    kernel: Kernel,
+    monitor: Monitor,
+    dialer: Dialer,
+    events: OwnedFd,
+    record: Option<SharedRecord>,
+    is_adopted: bool,
+    is_managed: bool,
     is_stopping: Arc<AtomicBool>,
+}
+
+/// How to attach a device that outlives this process.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Options {
+    /// The directory of the device records.
+    pub records: PathBuf,
+    /// `None` lets the kernel choose.
+    pub device: Option<PathBuf>,
+    /// See [`KernelDevice::attach`].
+    pub request_seconds: u64,
+    /// Makes the device read-only although its export is writable.
+    pub is_read_only: bool,
+    /// A volume driver controls the device. It then grows only on request, and waits while another node holds the unchanged
+    /// volume. If the volume is lost, the device fails its I/O but keeps its number, to which containers may still have access.
+    pub is_managed: bool,
+}
+
+impl Options {
+    pub fn new(records: PathBuf) -> Self {
+        Self {
+            records,
+            device: None,
+            request_seconds: 0,
+            is_read_only: false,
+            is_managed: false,
+        }
+    }
 }
 
 /// A handle that detaches the device from any thread.
@@ -56,197 +85,366 @@ impl Detacher {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Condition {
+    Connected,
+    /// I/O waits for the server.
+    Reconnecting,
+    /// I/O fails, for this reason.
+    Lost(&'static str),
+}
+
+/// A handle that inspects and grows the device from any thread.
+#[derive(Clone, Debug)]
+pub struct Monitor {
+    source: Source,
+    kernel: Kernel,
+    index: u32,
+    session: Option<u32>,
+    condition: Arc<Mutex<Condition>>,
+}
+
 impl KernelDevice {
     /// Connects `/dev/nbd…` to an export. A request that times out after `request_seconds` is resent on a new
     /// connection. With 0, it is resent only if its connection dies; only tests need another value.
+    ///
+    /// No other process can adopt this device.
     pub fn attach(source: Source, path: &Path, request_seconds: u64) -> Result<Self, ServeError> {
-        let failed = |error: io::Error| ServeError::Start(format!("{}: {error}", path.display()));
-        let number = path.to_str().and_then(|it| it.strip_prefix("/dev/nbd"));
-        let index = number.and_then(|it| it.parse().ok());
-        let index = index.ok_or_else(|| failed(io::Error::other("expected a /dev/nbdN path")))?;
-        let kernel = Kernel::connect().map_err(failed)?;
-        let (stream, found) = link::connect(&source).map_err(|why| ServeError::Export {
-            of: source.clone(),
-            why,
-        })?;
+        let options = Options {
+            device: Some(path.to_owned()),
+            request_seconds,
+            ..Options::new(PathBuf::new())
+        };
+        Self::create(source, &options, None)
+    }
+
+    /// Adopts the export's device if its process has died, and otherwise creates one.
+    pub fn attach_or_adopt(source: Source, options: &Options) -> Result<Self, ServeError> {
+        let mut record = match Record::lock(&options.records, &source) {
+            Ok(Some(record)) => record,
+            // A read-only export can have several devices.
+            Ok(None) if options.device.is_some() => return Self::create(source, options, None),
+            Ok(None) => return Err(record::busy(&source)),
+            Err(error) if options.is_managed => return Err(error),
+            Err(error) => {
+                tracing::warn!(%error, "no other process will be able to adopt this device");
+                return Self::create(source, options, None);
+            }
+        };
+        if let Some(index) = existing(&record)? {
+            return Self::adopted(source, options, record, index);
+        }
+        record.begin(Driver::Nbd).map_err(start_failed)?;
+        let record = Arc::new(Mutex::new(record));
+        Self::create(source, options, Some(Arc::clone(&record)))
+            .inspect_err(|_| lock(&record).delete())
+    }
+
+    /// Adopts the export's device, without needing the server. Returns `None` if the device is gone.
+    pub fn adopt(source: Source, options: &Options) -> Result<Option<Self>, ServeError> {
+        let record =
+            Record::lock(&options.records, &source)?.ok_or_else(|| record::busy(&source))?;
+        let Some(index) = existing(&record)? else {
+            record.delete();
+            return Ok(None);
+        };
+        Self::adopted(source, options, record, index).map(Some)
+    }
+
+    fn create(
+        source: Source,
+        options: &Options,
+        record: Option<SharedRecord>,
+    ) -> Result<Self, ServeError> {
+        let name = options.device.as_deref().unwrap_or(Path::new("NBD device"));
+        let failed = |error: io::Error| ServeError::Start(format!("{}: {error}", name.display()));
+        let index = options
+            .device
+            .as_deref()
+            .map(index_of)
+            .transpose()
+            .map_err(failed)?;
+        let kernel = Kernel::find().map_err(failed)?;
+        // Subscribe before the device exists, so that no dead link is missed.
+        let events = kernel.subscribe().map_err(failed)?;
+        let session = record.as_ref().map(|it| lock(it).contents.session);
+        let mut dialer = Dialer::new(source, record.clone());
+        let stream = dialer.connect()?;
+        let mut found = dialer.found;
+        if options.is_managed && found.is_read_only {
+            return Err(failed(io::Error::other("another node has the volume open")));
+        }
+        found.is_read_only |= options.is_read_only;
         let device = Device {
-            index,
+            address: Address { index, session },
             found,
             dead_seconds: DEAD_SECONDS,
-            request_seconds,
+            request_seconds: options.request_seconds,
         };
-        let attached = kernel.tell(
-            |family, socket| netlink::connect(family, device, socket),
-            stream,
+        let index = kernel
+            .connect(device, &stream)
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::ResourceBusy => failed(io::Error::other(
+                    "already connected: use another device, or disconnect it with `nbd-client -d`",
+                )),
+                _ => failed(error),
+            })?;
+        Ok(Self::new((kernel, events), dialer, options, record, index))
+    }
+
+    fn adopted(
+        source: Source,
+        options: &Options,
+        record: Record,
+        index: u32,
+    ) -> Result<Self, ServeError> {
+        if options
+            .device
+            .as_deref()
+            .is_some_and(|it| index_of(it).ok() != Some(index))
+        {
+            return Err(ServeError::Start(format!(
+                "`{}` is still attached as /dev/nbd{index}; name that device or none, to adopt it",
+                source.export
+            )));
+        }
+        let kernel = Kernel::find().map_err(start_failed)?;
+        let events = kernel.subscribe().map_err(start_failed)?;
+        let record = Some(Arc::new(Mutex::new(record)));
+        let device = Self::new(
+            (kernel, events),
+            Dialer::new(source, record.clone()),
+            options,
+            record,
+            index,
         );
-        attached.map_err(|error| match error.kind() {
-            io::ErrorKind::ResourceBusy => failed(io::Error::other(
-                "already connected: use another device, or disconnect it with `nbd-client -d`",
-            )),
-            _ => failed(error),
-        })?;
         Ok(Self {
-            source,
-            device,
-            path: path.to_owned(),
-            kernel,
-            is_stopping: Arc::default(),
+            is_adopted: true,
+            ..device
         })
+    }
+
+    fn new(
+        (kernel, events): (Kernel, OwnedFd),
+        mut dialer: Dialer,
+        options: &Options,
+        record: Option<SharedRecord>,
+        index: u32,
+    ) -> Self {
+        if let Some(Err(error)) = record.as_ref().map(|it| lock(it).created(index)) {
+            // The next process then searches all devices for the session.
+            tracing::warn!(%error, "cannot write the device record");
+        }
+        dialer.waits_for_owner = options.is_managed;
+        let monitor = Monitor {
+            source: dialer.source.clone(),
+            kernel,
+            index,
+            session: record.as_ref().map(|it| lock(it).contents.session),
+            condition: Arc::new(Mutex::new(Condition::Connected)),
+        };
+        Self {
+            monitor,
+            dialer,
+            events,
+            record,
+            is_adopted: false,
+            is_managed: options.is_managed,
+            is_stopping: Arc::default(),
+        }
+    }
+
+    pub fn is_adopted(&self) -> bool {
+        self.is_adopted
     }
 
     pub fn detacher(&self) -> Detacher {
         Detacher(Arc::clone(&self.is_stopping))
     }
 
+    pub fn monitor(&self) -> Monitor {
+        self.monitor.clone()
+    }
+
     /// Keeps the device connected, and as large as its export, until any process detaches it.
-    pub fn wait(self) -> Result<(), ServeError> {
+    pub fn wait(mut self) -> Result<(), ServeError> {
         let failed = |error: io::Error| ServeError::Start(format!("cannot read netlink: {error}"));
-        let (family, index, waiting) = (self.kernel.family, self.device.index, Arc::new(()));
-        let ended = Arc::downgrade(&waiting);
-        growth::watch(
-            self.source.clone(),
-            self.device.found,
-            move || ended.strong_count() == 0,
-            move |bytes| {
-                netlink::acknowledged(
-                    family,
-                    &ask(&socket()?, &netlink::resize(family, index, bytes))?,
-                )
-            },
-        );
-        loop {
-            if self.is_stopping.load(Ordering::Relaxed) {
-                return self.kernel.disconnect(self.device.index).map_err(failed);
-            }
-            if !self.is_connected() {
-                return Ok(());
-            }
-            let heard = self.kernel.hear().map_err(failed)?;
-            if heard == Some(self.device.index) {
-                tracing::warn!(
-                    export = self.source.export,
-                    "server unavailable; requests are queued"
-                );
-                self.connect_again()?;
-            }
+        let (monitor, waiting) = (self.monitor(), Arc::new(()));
+        if !self.is_managed {
+            let (ended, monitor) = (Arc::downgrade(&waiting), self.monitor());
+            growth::watch(
+                self.dialer.source.clone(),
+                self.dialer.found,
+                move || ended.strong_count() == 0,
+                move |bytes| monitor.resize(bytes),
+            );
         }
+        // The kernel has no query for a dead connection, so an adopted device is offered a new one in any case.
+        let mut may_be_dead = self.is_adopted;
+        let mut outcome = Ok(());
+        while outcome.is_ok() && !self.is_stopping.load(Ordering::Relaxed) && monitor.exists() {
+            if may_be_dead && !matches!(monitor.condition(), Condition::Lost(_)) {
+                outcome = self.connect_again();
+            }
+            may_be_dead = monitor
+                .kernel
+                .hears_of(&self.events, monitor.index)
+                .map_err(failed)?;
+        }
+        if monitor.exists() {
+            monitor.kernel.disconnect(monitor.index).map_err(failed)?;
+        }
+        self.record.iter().for_each(|it| lock(it).delete());
+        outcome
     }
 
-    /// The sysfs `pid` file exists only while the device is connected.
-    fn is_connected(&self) -> bool {
-        let pid = format!("/sys/block/nbd{}/pid", self.device.index);
-        Path::new(&pid).exists()
-    }
-
-    fn connect_again(&self) -> Result<(), ServeError> {
-        let is_over = || self.is_stopping.load(Ordering::Relaxed) || !self.is_connected();
-        let next = link::connect_again((&self.source, self.device.found), is_over);
-        let index = self.device.index;
-        match next {
-            Ok(None) => Ok(()),
+    fn connect_again(&mut self) -> Result<(), ServeError> {
+        let (monitor, is_stopping) = (&self.monitor, &self.is_stopping);
+        let export = &monitor.source.export;
+        tracing::info!(export, "reconnecting; requests are queued meanwhile");
+        *lock(&monitor.condition) = Condition::Reconnecting;
+        match self
+            .dialer
+            .reconnect(|| is_stopping.load(Ordering::Relaxed) || !monitor.exists())
+        {
+            Ok(None) => {}
             Ok(Some(stream)) => {
-                let told = self.kernel.tell(
-                    |family, socket| netlink::reconnect(family, index, socket),
-                    stream,
-                );
                 // On failure, the device was disconnected, which the next check detects, or the new socket died too.
-                match told {
-                    Ok(()) => tracing::info!(export = self.source.export, "server reconnected"),
-                    Err(error) => {
-                        tracing::warn!(device = %self.path.display(), %error, "cannot reconnect the device");
-                    }
+                match monitor
+                    .kernel
+                    .reconnect(monitor.address(), DEAD_SECONDS, &stream)
+                {
+                    Ok(()) => tracing::info!(export, "server reconnected"),
+                    Err(error) => tracing::warn!(export, %error, "cannot reconnect the device"),
                 }
-                Ok(())
+                *lock(&monitor.condition) = Condition::Connected;
+            }
+            Err(why) if self.is_managed => {
+                tracing::error!(
+                    export,
+                    why,
+                    "the device now fails all I/O; stop the workload that uses it"
+                );
+                *lock(&monitor.condition) = Condition::Lost(why);
+                if let Err(error) = monitor.fail_requests() {
+                    tracing::warn!(export, %error, "cannot fail the device's waiting requests");
+                }
             }
             Err(why) => {
-                self.kernel.disconnect(index).ok();
-                Err(ServeError::Ended {
-                    export: self.source.export.clone(),
+                return Err(ServeError::Ended {
+                    export: export.clone(),
                     why: why.to_owned(),
-                })
+                });
             }
         }
+        Ok(())
     }
 }
 
-/// Netlink sockets for commands (`orders`) and kernel notifications (`events`).
-#[derive(Debug)]
-struct Kernel {
-    family: Family,
-    orders: OwnedFd,
-    events: OwnedFd,
-}
-
-impl Kernel {
-    fn connect() -> io::Result<Self> {
-        let orders = socket()?;
-        let family = netlink::family(&ask(&orders, &netlink::ask_family())?)?;
-        Ok(Self {
-            family,
-            orders,
-            // Subscribe before the device exists, so that no dead link is missed.
-            events: multicast::join(socket()?, family.group)?,
-        })
+impl Monitor {
+    pub fn path(&self) -> PathBuf {
+        format!("/dev/nbd{}", self.index).into()
     }
 
-    /// Passes `stream` to the kernel, which takes its own reference, so closing it here is safe.
-    fn tell(
-        &self,
-        message: impl FnOnce(Family, u32) -> Vec<u8>,
-        stream: std::os::unix::net::UnixStream,
-    ) -> io::Result<()> {
-        let socket = u32::try_from(stream.as_raw_fd()).map_err(io::Error::other)?;
-        // Use a temporary netlink socket, because the kernel replies twice when it creates a device.
-        let orders = self::socket()?;
-        netlink::acknowledged(self.family, &ask(&orders, &message(self.family, socket))?)
+    pub fn condition(&self) -> Condition {
+        *lock(&self.condition)
     }
 
-    fn disconnect(&self, index: u32) -> io::Result<()> {
-        let answer = ask(&self.orders, &netlink::disconnect(self.family, index))?;
-        netlink::acknowledged(self.family, &answer)
+    /// Whether the device is still configured, and still for this export.
+    pub fn exists(&self) -> bool {
+        // `pid` exists only while the device is configured. Linux before 5.14 has no `backend`.
+        let is_ours = |it: String| self.address().backend().is_none_or(|ours| ours == it);
+        attribute(self.index, "pid").is_some()
+            && attribute(self.index, "backend").is_none_or(is_ours)
     }
 
-    /// Returns the index of a device whose connection died, or `None` on timeout.
-    fn hear(&self) -> io::Result<Option<u32>> {
-        let mut events = [PollFd::new(&self.events, PollFlags::IN)];
-        match poll(&mut events, Some(&LOOK_EVERY)) {
-            Ok(0) | Err(rustix::io::Errno::INTR) => Ok(None),
-            Ok(_) => netlink::dead_link(self.family, &receive(&self.events)?),
-            Err(error) => Err(error.into()),
+    pub fn size_bytes(&self) -> u64 {
+        attribute(self.index, "size")
+            .and_then(|it| it.parse::<u64>().ok())
+            .unwrap_or(0)
+            * 512
+    }
+
+    /// Makes the device as large as its export.
+    pub fn grow(&self) -> io::Result<()> {
+        let found = growth::describe(&self.source)
+            .ok_or_else(|| io::Error::other("the server does not respond"))?;
+        self.resize(found.size_bytes)
+    }
+
+    fn resize(&self, size_bytes: u64) -> io::Result<()> {
+        match size_bytes > self.size_bytes() {
+            true => self.kernel.resize(self.address(), size_bytes),
+            false => Ok(()),
+        }
+    }
+
+    /// Only a new connection wakes the requests that wait for one. They fail once it dies, because they may no longer wait.
+    fn fail_requests(&self) -> io::Result<()> {
+        let (stream, _peer) = UnixStream::pair()?;
+        self.kernel.reconnect(self.address(), 0, &stream)?;
+        (0..20).for_each(|_| link::pause());
+        Ok(())
+    }
+
+    fn address(&self) -> Address {
+        Address {
+            index: Some(self.index),
+            session: self.session,
         }
     }
 }
 
-fn socket() -> io::Result<OwnedFd> {
-    let socket = rustix::net::socket_with(
-        AddressFamily::NETLINK,
-        SocketType::RAW,
-        SocketFlags::CLOEXEC,
-        Some(GENERIC),
-    )?;
-    rustix::net::bind(&socket, &SocketAddrNetlink::new(0, 0))?;
-    Ok(socket)
+/// The index of the device that belongs to the record, if it still exists.
+fn existing(record: &Record) -> Result<Option<u32>, ServeError> {
+    let contents = &record.contents;
+    if contents.driver == Driver::Ublk {
+        return crate::ublk::check_gone(contents).map(|()| None);
+    }
+    Ok(find(contents))
 }
 
-fn ask(kernel: &OwnedFd, message: &[u8]) -> io::Result<Vec<u8>> {
-    rustix::net::send(kernel, message, SendFlags::empty())?;
-    receive(kernel)
+pub(crate) fn find(contents: &record::Contents) -> Option<u32> {
+    let backend = Address {
+        index: None,
+        session: Some(contents.session),
+    }
+    .backend();
+    let candidates = contents
+        .index
+        .map_or_else(|| record::numbers("/sys/block", "nbd"), |it| vec![it]);
+    candidates
+        .into_iter()
+        .find(|it| attribute(*it, "backend") == backend)
 }
 
-fn receive(kernel: &OwnedFd) -> io::Result<Vec<u8>> {
-    let mut buffer = vec![0; MESSAGE_BYTES];
-    let (_, whole) = rustix::net::recv(kernel, buffer.as_mut_slice(), RecvFlags::TRUNC)?;
-    // An oversized message is truncated and fails to parse.
-    buffer.truncate(whole);
-    Ok(buffer)
+fn attribute(index: u32, name: &str) -> Option<String> {
+    Some(
+        std::fs::read_to_string(format!("/sys/block/nbd{index}/{name}"))
+            .ok()?
+            .trim()
+            .to_owned(),
+    )
+}
+
+fn index_of(path: &Path) -> io::Result<u32> {
+    let number = path.to_str().and_then(|it| it.strip_prefix("/dev/nbd"));
+    number
+        .and_then(|it| it.parse().ok())
+        .ok_or_else(|| io::Error::other("expected a /dev/nbdN path"))
+}
+
+fn start_failed(error: io::Error) -> ServeError {
+    ServeError::Start(format!("NBD device: {error}"))
 }
 
 /// Whether this process can configure NBD devices. Older kernels allow that only in the initial network namespace.
 pub fn is_available() -> bool {
-    Kernel::connect().is_ok()
+    Kernel::find().is_ok()
 }
 
 /// Disconnects `/dev/nbdINDEX`.
 pub fn disconnect(index: u32) -> io::Result<()> {
-    Kernel::connect()?.disconnect(index)
+    Kernel::find()?.disconnect(index)
 }

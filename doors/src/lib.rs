@@ -16,15 +16,19 @@
 //! Guarantees: a request completes once, after the server has replied. Flushes reach the server. While the server is
 //! down, requests wait instead of failing. If another node takes the volume, the disk shuts down, because its user
 //! would otherwise mix old and new data.
+//!
+//! A host block device also outlives its own process: I/O waits until a new process adopts the device.
 #![expect(
     clippy::disallowed_types,
     reason = "processes of their own, on the real machine: their queues belong to several threads"
 )]
 
+mod dial;
 mod growth;
 pub mod image;
 pub mod kernel;
 mod link;
+mod record;
 pub mod stream;
 pub mod ublk;
 pub mod vhost_user;
@@ -32,7 +36,11 @@ mod wire;
 
 use std::path::PathBuf;
 
+pub use record::recorded_exports;
 pub use wire::OpenError;
+
+/// The default directory for device records. Like the devices, it must outlive processes but need not survive a reboot.
+pub const RECORDS: &str = "/run/glidefs-devices";
 
 /// The export that backs a disk.
 #[derive(Clone, Debug)]

@@ -18,20 +18,12 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec};
-
-use crate::wire::{self, Command, Found, OpenError, Request, SHUTDOWN};
+use crate::dial::Dialer;
+use crate::wire::{self, Command, Found, Request, SHUTDOWN};
 use crate::{ServeError, Source};
 
-/// Delay between connection attempts.
+/// Interval at which threads poll for a condition.
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
-/// Timeout for the server's greeting.
-const GREETING_WAIT_MAX: Timespec = Timespec {
-    tv_sec: 5,
-    tv_nsec: 0,
-};
-/// Failed connection attempts per log message.
-const TOLD_EVERY: u32 = 100;
 /// Approximate bytes per socket write.
 const PIECE_BYTES: usize = 1 << 20;
 /// Stopping a queue waits for its in-flight requests. If the server is down this long meanwhile, the disk shuts down:
@@ -109,23 +101,29 @@ impl<A: Asker> Link<A> {
         source: Source,
         ended: impl Fn(String) + Send + Sync + 'static,
     ) -> Result<Arc<Self>, ServeError> {
-        let connected = connect(&source);
-        let (stream, found) = connected.map_err(|why| ServeError::Export {
-            of: source.clone(),
-            why,
-        })?;
+        let mut dialer = Dialer::new(source, None);
+        let stream = dialer.connect()?;
+        Ok(Self::start(dialer, Some(stream), ended))
+    }
+
+    /// Without a stream, requests wait for the first connection.
+    pub(crate) fn start(
+        dialer: Dialer,
+        stream: Option<UnixStream>,
+        ended: impl Fn(String) + Send + Sync + 'static,
+    ) -> Arc<Self> {
         let link = Arc::new(Self {
-            found,
-            source,
+            found: dialer.found,
+            source: dialer.source.clone(),
             out: Mutex::default(),
             orders: Mutex::new(Orders::default()),
             answered: Condvar::new(),
-            is_away: AtomicBool::new(false),
+            is_away: AtomicBool::new(stream.is_none()),
             ended: Box::new(ended),
         });
         let ours = Arc::clone(&link);
-        start("nbd", move || ours.run(stream));
-        Ok(link)
+        start("nbd", move || ours.run(dialer, stream));
+        link
     }
 
     pub(crate) fn export(&self) -> &str {
@@ -195,8 +193,8 @@ impl<A: Asker> Link<A> {
     }
 
     /// The reader thread: reads replies and reconnects.
-    fn run(self: &Arc<Self>, mut stream: UnixStream) {
-        loop {
+    fn run(self: &Arc<Self>, mut dialer: Dialer, mut first: Option<UnixStream>) {
+        while let Some(stream) = first.take().or_else(|| self.connect_again(&mut dialer)) {
             let (lost, sender) = self.serve(&stream);
             self.is_away.store(true, Ordering::Relaxed);
             // Shut down first: a writer may be blocked while holding the lock.
@@ -205,12 +203,6 @@ impl<A: Asker> Link<A> {
             drop(sender.map(JoinHandle::join));
             lock(&self.out).stream = None;
             tracing::warn!(export = self.export(), why = %lost, "server unavailable; requests are queued");
-            let Some(next) = self.connect_again() else {
-                return;
-            };
-            stream = next;
-            self.is_away.store(false, Ordering::Relaxed);
-            tracing::info!(export = self.export(), "server reconnected");
         }
     }
 
@@ -265,13 +257,14 @@ impl<A: Asker> Link<A> {
     }
 
     /// Returns `None` if the disk has shut down.
-    fn connect_again(&self) -> Option<UnixStream> {
-        let is_over = || lock(&self.orders).is_over;
-        let next = connect_again((&self.source, self.found), is_over);
-        next.unwrap_or_else(|why| {
-            (self.ended)(why.to_owned());
-            None
-        })
+    fn connect_again(&self, dialer: &mut Dialer) -> Option<UnixStream> {
+        let next = dialer.reconnect(|| lock(&self.orders).is_over);
+        let stream = next
+            .inspect_err(|why| (self.ended)((*why).to_owned()))
+            .ok()??;
+        self.is_away.store(false, Ordering::Relaxed);
+        tracing::info!(export = self.export(), "server reconnected");
+        Some(stream)
     }
 
     /// Waits for a queue's in-flight requests. Fails, and shuts down the disk, if the server stays down.
@@ -357,63 +350,6 @@ impl<A: Asker> Order<A> {
             _ => 0,
         }
     }
-}
-
-pub(crate) fn connect(to: &Source) -> Result<(UnixStream, Found), OpenError> {
-    let stream = UnixStream::connect(&to.server)?;
-    // A starting server accepts connections before it serves them, which must not block a shutdown.
-    let mut greeting = [PollFd::new(&stream, PollFlags::IN)];
-    if rustix::event::poll(&mut greeting, Some(&GREETING_WAIT_MAX)).map_err(io::Error::from)? == 0 {
-        let text =
-            "the server is not responding yet (after a crash it scans its cache first); try again";
-        return Err(OpenError::Refused(text.to_owned()));
-    }
-    let found = wire::open(&stream, &to.export)?;
-    Ok((stream, found))
-}
-
-/// Retries until connected, or returns `None` once `is_over`. Fails if the disk cannot safely resume.
-pub(crate) fn connect_again(
-    (source, known): (&Source, Found),
-    is_over: impl Fn() -> bool,
-) -> Result<Option<UnixStream>, &'static str> {
-    let (export, server) = (&source.export, source.server.display());
-    for attempt in 0_u32.. {
-        if is_over() {
-            return Ok(None);
-        }
-        match connect_to_same(source, known) {
-            Ok(Some(stream)) => return Ok(Some(stream)),
-            Ok(None) => {
-                return Err(match known.is_read_only {
-                    true => {
-                        "the server no longer has this read-only view of another node's volume; open EXPORT@SNAPSHOT for a long-lived view"
-                    }
-                    false => "another node now owns the volume",
-                });
-            }
-            Err(why) if attempt % TOLD_EVERY == TOLD_EVERY - 1 => {
-                tracing::warn!(export, %server, %why, "server still unavailable");
-            }
-            Err(_told) => {}
-        }
-        pause();
-    }
-    unreachable!("nobody tries so often")
-}
-
-/// Returns `None` if the volume may no longer match the data that the client has cached.
-fn connect_to_same(source: &Source, known: Found) -> Result<Option<UnixStream>, OpenError> {
-    let (stream, found) = connect(source)?;
-    if found.size_bytes < known.size_bytes {
-        return Err(OpenError::Refused("the export has shrunk".to_owned()));
-    }
-    // A snapshot never changes, but each connection to another node's volume may see a different cut.
-    let is_ours = match known.is_read_only {
-        true => source.export.contains('@'),
-        false => !found.is_read_only,
-    };
-    Ok(is_ours.then_some(stream))
 }
 
 /// Ignores poisoning: lock holders do not panic, and if one did, other threads should continue.

@@ -3,8 +3,9 @@
 
 use std::io::{self, Read, Write};
 
+use glidefs_nbd::device::Session;
 use glidefs_nbd::wire::option::{self, ABORT, GO};
-use glidefs_nbd::wire::reply::{ACK, INFO};
+use glidefs_nbd::wire::reply::{ACK, ERR_STALE, INFO};
 use glidefs_nbd::wire::{
     Errno, GREETING_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, REQUEST_HEADER_BYTES, RequestHeader,
     SIMPLE_REPLY_MAGIC, command, export, flag, hello, info,
@@ -55,7 +56,7 @@ pub(crate) const NOTHING: Request = Request {
 };
 
 /// An export's properties from the handshake.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Found {
     pub(crate) size_bytes: u64,
     pub(crate) is_read_only: bool,
@@ -75,12 +76,21 @@ pub enum OpenError {
 
 /// Runs the handshake and opens the export.
 pub(crate) fn open(stream: impl Read + Write, export: &str) -> Result<Found, OpenError> {
-    negotiate(stream, GO, export)
+    negotiate(stream, GO, export, None)?.ok_or(OpenError::Foreign)
+}
+
+/// Like [`open`], and replaces the session's token. Returns `None` if the session is stale. An older server ignores the session.
+pub(crate) fn resume(
+    stream: impl Read + Write,
+    export: &str,
+    session: &mut Session,
+) -> Result<Option<Found>, OpenError> {
+    negotiate(stream, GO, export, Some(session))
 }
 
 /// Looks the export up without becoming its client, and ends the handshake.
 pub(crate) fn describe(mut stream: impl Read + Write, export: &str) -> Result<Found, OpenError> {
-    let found = negotiate(&mut stream, option::INFO, export)?;
+    let found = negotiate(&mut stream, option::INFO, export, None)?.ok_or(OpenError::Foreign)?;
     stream.write_all(
         &[
             &OPTION_MAGIC.to_be_bytes()[..],
@@ -92,13 +102,28 @@ pub(crate) fn describe(mut stream: impl Read + Write, export: &str) -> Result<Fo
     option_reply(&mut stream).map(|_| found)
 }
 
-fn negotiate(mut stream: impl Read + Write, option: u32, export: &str) -> Result<Found, OpenError> {
+fn negotiate(
+    mut stream: impl Read + Write,
+    option: u32,
+    export: &str,
+    mut session: Option<&mut Session>,
+) -> Result<Option<Found>, OpenError> {
     let greeting = (take_u64(&mut stream)?, take_u64(&mut stream)?);
     if greeting != (GREETING_MAGIC, OPTION_MAGIC) {
         return Err(OpenError::Foreign);
     }
     let _server_flags = take::<2>(&mut stream)?;
     let mut ask = CLIENT_FLAGS.to_be_bytes().to_vec();
+    if let Some(session) = &session {
+        let len = u32::try_from(4 + session.token.len()).map_err(io::Error::other)?;
+        ask.extend_from_slice(&OPTION_MAGIC.to_be_bytes());
+        ask.extend(
+            [option::SESSION, len, session.id]
+                .map(u32::to_be_bytes)
+                .concat(),
+        );
+        ask.extend_from_slice(&session.token);
+    }
     let name = export.as_bytes();
     let name_len = u32::try_from(name.len()).map_err(|_long| OpenError::Refused(too_long()))?;
     ask.extend_from_slice(&OPTION_MAGIC.to_be_bytes());
@@ -109,12 +134,22 @@ fn negotiate(mut stream: impl Read + Write, option: u32, export: &str) -> Result
     // No information requests.
     ask.extend_from_slice(&0_u16.to_be_bytes());
     stream.write_all(&ask)?;
+    if session.is_some() {
+        option_reply(&mut stream)?;
+    }
     let mut found = None;
     loop {
         let (kind, data) = option_reply(&mut stream)?;
         match kind {
-            ACK => return found.ok_or(OpenError::Foreign),
-            INFO => found = found.or(export_info(&data)),
+            ACK => return found.ok_or(OpenError::Foreign).map(Some),
+            ERR_STALE => return Ok(None),
+            INFO => match (
+                data.strip_prefix(&info::RESUME_TOKEN.to_be_bytes()),
+                &mut session,
+            ) {
+                (Some(token), Some(session)) => session.token = token.to_vec(),
+                _ => found = found.or(export_info(&data)),
+            },
             _ if kind & IS_ERROR != 0 => {
                 return Err(OpenError::Refused(match data.is_empty() {
                     true => format!("refused by the server (NBD error {:#x})", kind ^ IS_ERROR),

@@ -13,6 +13,7 @@ mod cached;
 mod check;
 mod client;
 mod connect;
+mod diff;
 mod doors;
 mod durability;
 mod export;
@@ -142,15 +143,16 @@ enum Command {
     /// Attach an export as a local ublk device, such as /dev/ublkb0
     ///
     /// Requires root, a running server and the ublk driver of Linux 6.5 or later. Runs until SIGTERM or SIGINT;
-    /// unmount the device first.
+    /// unmount the device first. If the process is killed, I/O waits until the same command adopts the device.
     #[command(after_help = "Example:
   glidefs ublk -c glidefs.toml vm-alice")]
     Ublk(doors::Ublk),
     /// Attach an export as a local NBD device that reconnects automatically
     ///
     /// Requires root, a running server and the nbd kernel module. Runs until SIGTERM or SIGINT; unmount the device
-    /// first.
-    #[command(after_help = "Example:
+    /// first. If the process is killed, the device remains, and the same command adopts it.
+    #[command(after_help = "Examples:
+  glidefs attach -c glidefs.toml vm-alice
   glidefs attach -c glidefs.toml vm-alice /dev/nbd0")]
     Attach(doors::Attach),
     /// Create, inspect, move and delete exports
@@ -184,6 +186,11 @@ enum Command {
   glidefs fork vm-alice vm-bob
   glidefs fork vm-alice@before-upgrade vm-test")]
     Fork(ForkArguments),
+    /// List the ranges that differ between two snapshots, without reading their data
+    ///
+    /// The list has every change. It can also include ranges that were rewritten with the same bytes.
+    #[command(after_help = "Example:\n  glidefs diff vm-alice@monday vm-alice@tuesday")]
+    Diff(diff::Arguments),
     /// Manage consistency groups, which preserve write order across exports
     ///
     /// Members are published, snapshotted, restored and forked together. Use a group for a database with separate
@@ -469,6 +476,7 @@ fn dispatch(
         Command::Warm(arguments) => warm::run(&arguments),
         Command::Snapshot { command } => snapshot::run(command),
         Command::Fork(arguments) => fork::run(arguments),
+        Command::Diff(arguments) => arguments.run(),
         Command::Group { command } => group::run(command),
         Command::Salvage { command } => salvage::run(command),
         Command::Gc { command } => gc::run(command),

@@ -17,15 +17,15 @@ use world::sync::oneshot;
 
 pub use glidefs_client::types::{
     AcceptLossDocument, CachedDocument, CollectedDocument, ConfirmDocument, DamageDocument,
-    DataKeyDocument, DeleteQuery, DurabilityDocument, DurabilityLevel, DurabilityMode,
-    DurabilityStatus, EndGroupQuery, ExportDocument, ForkDocument, ForkGroupDocument, ForkWait,
-    ForkedDocument, FormGroupDocument, FormatsDocument, GcDocument, GroupDocument,
-    GroupNameDocument, GroupSnapshotDocument, GuestDocument, HolderDocument, IoDocument,
-    LimitsDocument, MakeForkDocument, OperationDocument, OperationState, PrepareDocument,
-    PromoteDocument, PruneQuery, PutDocument, RegroupDocument, RegroupedDocument,
-    RenewDataDocument, RestoreDocument, SalvageDocument, SalvageKind, SalvageRange, SalvageRanges,
-    ServerDocument, SetDurability, SetDurabilityDocument, SnapshotDocument, SpaceDocument,
-    TakeSnapshotDocument, WarmDocument, WarmState, WarmUpDocument,
+    DataKeyDocument, DeleteQuery, DiffDocument, DiffQuery, DurabilityDocument, DurabilityLevel,
+    DurabilityMode, DurabilityStatus, EndGroupQuery, ExportDocument, FenceDocument, ForkDocument,
+    ForkGroupDocument, ForkWait, ForkedDocument, FormGroupDocument, FormatsDocument, GcDocument,
+    GroupDocument, GroupNameDocument, GroupSnapshotDocument, GuestDocument, HolderDocument,
+    IoDocument, LimitsDocument, MakeForkDocument, OperationDocument, OperationState,
+    PrepareDocument, PromoteDocument, PruneQuery, PutDocument, RegroupDocument, RegroupedDocument,
+    RenewDataDocument, RestoreDocument, RootDocument, SalvageDocument, SalvageKind, SalvageRange,
+    SalvageRanges, ServerDocument, SetDurability, SetDurabilityDocument, SnapshotDocument,
+    SpaceDocument, TakeSnapshotDocument, WarmDocument, WarmState, WarmUpDocument,
 };
 pub use member::MemberRequest;
 pub use placement::PlacementRequest;

@@ -669,7 +669,7 @@ impl<W: World> Export<W> {
         IoError::Io
     }
 
-    fn may_read(&self) -> Result<(), IoError> {
+    pub(crate) fn may_read(&self) -> Result<(), IoError> {
         match self.role.get() {
             Role::ReadWrite | Role::ReadOnly | Role::Prepared | Role::Damaged | Role::Leaving => {
                 Ok(())

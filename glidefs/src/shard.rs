@@ -10,6 +10,7 @@ mod answer;
 mod background;
 mod delete;
 mod durability;
+mod fence;
 mod forgotten;
 mod forks;
 mod gc;

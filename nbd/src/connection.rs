@@ -32,7 +32,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use serde::{Deserialize, Serialize};
 use world::sync::watch;
-use world::{Stream, World};
+use world::{Peer, Stream, World};
 
 use pipeline::{Pipeline, Worked};
 use world::log_throttle::LogThrottle;
@@ -43,7 +43,7 @@ use super::handshake::{Action, Features, Handshake, OPTION_DATA_MAX, OPTION_SKIP
 use super::request;
 use super::wire::{OPTION_HEADER_BYTES, OptionHeader, Violation};
 use crate::decoder::{Request, Spares};
-use crate::device::{BlockDevice, ConnectError, Exports, Lasting, Look};
+use crate::device::{BlockDevice, ConnectError, Exports, Lasting, Look, Resumed, Session};
 use crate::memory_budget::MemoryBudget;
 
 /// Iterations per poll before yielding to other tasks.
@@ -121,6 +121,7 @@ pub(crate) struct Opened<D> {
     pub(crate) name: String,
     pub(crate) device: Rc<D>,
     features: Features,
+    session: Option<u32>,
     /// Bytes received after the last option.
     rest: Vec<u8>,
 }
@@ -144,7 +145,7 @@ pub(crate) enum Paused {
 /// State needed to resume the transmission phase. Field order is part of the format (`docs/format/handover.md`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handed {
-    /// The export name.
+    /// The export name. For a session, a space and its ID follow.
     name: String,
     /// The identity that the reopened export must have.
     lasting: Lasting,
@@ -161,6 +162,16 @@ impl Handed {
             features,
             rest,
         }
+    }
+
+    fn in_session(mut self, session: Option<u32>) -> Self {
+        self.name.extend(session.map(|id| format!(" {id}")));
+        self
+    }
+
+    fn export_and_session(&self) -> (String, Option<u32>) {
+        let (export, session) = self.name.split_once(' ').unwrap_or((&self.name, ""));
+        (export.to_owned(), session.parse().ok())
     }
 }
 
@@ -220,6 +231,7 @@ impl<W: World, E: Exports> Server<W, E> {
                     Acted::Opened(name, device) => {
                         return Ok(Negotiated::Opened(Opened {
                             features: handshake.features(&name),
+                            session: handshake.session.as_ref().map(|it| it.id),
                             name,
                             device,
                             rest: talk.received,
@@ -250,12 +262,14 @@ impl<W: World, E: Exports> Server<W, E> {
         handed: Handed,
     ) -> Result<Negotiated<E::Device>, End> {
         let deadline = self.world.now() + GO_ON_WAIT_MAX;
+        let (name, session) = handed.export_and_session();
+        let peer = Session::peer(session, stream.peer());
         loop {
-            if let Some(shard) = self.exports.elsewhere(&handed.name) {
+            if let Some(shard) = self.exports.elsewhere(&name) {
                 let paused = Paused::Transmission(handed);
                 return Ok(Negotiated::Elsewhere(shard, paused));
             }
-            let connected = self.exports.reconnect(&handed.name, &stream.peer()).await;
+            let connected = self.exports.reconnect(&name, &peer).await;
             // The client gave up and may have reconnected. Its stale requests must not overwrite newer writes.
             if stream.has_left() {
                 return Err(End::Vanished);
@@ -268,8 +282,9 @@ impl<W: World, E: Exports> Server<W, E> {
                 Ok(device) => {
                     device.goes_on();
                     return Ok(Negotiated::Opened(Opened {
-                        name: handed.name,
+                        name,
                         device,
+                        session,
                         features: handed.features,
                         rest: handed.rest,
                     }));
@@ -281,7 +296,6 @@ impl<W: World, E: Exports> Server<W, E> {
                 ConnectError::Unavailable(_) | ConnectError::Elsewhere(_)
             );
             if !may_pass || self.world.now() >= deadline {
-                let name = handed.name;
                 return Err(End::Refused { name, why });
             }
             let pause = self.world.sleep(GO_ON_PAUSE);
@@ -300,6 +314,7 @@ impl<W: World, E: Exports> Server<W, E> {
             name,
             device,
             features,
+            session,
             rest,
         } = opened;
         let begin = |request: Request| {
@@ -353,11 +368,15 @@ impl<W: World, E: Exports> Server<W, E> {
         .await;
         // A client that is owed a reply is not handed over. It must reconnect and retry.
         let is_left = is_answered && !line.owes.get() && self.hands_over.get() && line.is_stopped();
-        let handed = match device.lasting().filter(|_| is_left) {
+        let handed = match device
+            .lasting()
+            .filter(|_| is_left && !features.dirty_bitmap)
+        {
             Some(lasting) => line.rest(fill).await.map(|rest| (lasting, rest)),
             None => None,
         };
-        let handed = handed.map(|(lasting, rest)| Handed::new(name, lasting, features, rest));
+        let handed = handed
+            .map(|(lasting, rest)| Handed::new(name, lasting, features, rest).in_session(session));
         (parted(&*device, line.end.take()), handed)
     }
 }
@@ -402,7 +421,8 @@ impl<W: World, E: Exports> Talk<'_, W, E> {
         may_leave: bool,
     ) -> Result<Acted<E::Device>, End> {
         let exports = &self.server.exports;
-        let peer = self.stream.peer();
+        let session = handshake.session.as_ref();
+        let peer = Session::peer(session.map(|it| it.id), self.stream.peer());
         match action {
             Action::Reply(bytes) => self.send(&bytes).await?,
             Action::Leave(bytes) => {
@@ -426,9 +446,12 @@ impl<W: World, E: Exports> Talk<'_, W, E> {
                 };
                 self.send(&bytes).await?;
             }
-            Action::Go(question) => match exports.connect(&question.name, &peer).await {
-                Ok(device) => {
-                    let bytes = handshake.described(&question, look_at(&*device));
+            Action::Go(question) => match self.open(handshake, &question.name, &peer).await {
+                Ok(None) => self.send(&Handshake::stale()).await?,
+                Ok(Some((device, token))) => {
+                    let mut bytes =
+                        session.map_or_else(Vec::new, |_| Handshake::resume_token(&token));
+                    bytes.extend(handshake.described(&question, look_at(&*device)));
                     self.send(&bytes).await?;
                     return Ok(Acted::Opened(question.name, device));
                 }
@@ -442,8 +465,9 @@ impl<W: World, E: Exports> Talk<'_, W, E> {
                     self.send(&Handshake::refused(&question, &why)).await?;
                 }
             },
-            Action::ExportName(name) => match exports.connect(&name, &peer).await {
-                Ok(device) => {
+            Action::ExportName(name) => match self.open(handshake, &name, &peer).await {
+                Ok(None) => return Err(End::Goodbye),
+                Ok(Some((device, _))) => {
                     self.send(&handshake.old_answer(look_at(&*device))).await?;
                     return Ok(Acted::Opened(name, device));
                 }
@@ -452,6 +476,24 @@ impl<W: World, E: Exports> Talk<'_, W, E> {
             },
         }
         Ok(Acted::GoOn)
+    }
+
+    /// Opens an export with the client's session and metadata contexts.
+    async fn open(
+        &self,
+        handshake: &Handshake,
+        name: &str,
+        peer: &Peer,
+    ) -> Result<Resumed<E::Device>, ConnectError> {
+        let exports = &self.server.exports;
+        let opened = match &handshake.session {
+            Some(session) => Box::pin(exports.resume(name, peer, &session.token)).await?,
+            None => Some((exports.connect(name, peer).await?, Vec::new())),
+        };
+        if let Some(((device, _), base)) = opened.as_ref().zip(handshake.base(name)) {
+            Box::pin(device.compare_with(base)).await?;
+        }
+        Ok(opened)
     }
 
     /// Receives one option. Oversized data is discarded and returned as `None`.

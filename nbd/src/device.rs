@@ -53,6 +53,30 @@ pub trait BlockDevice: 'static {
         len: u64,
         runs_max: usize,
     ) -> impl Future<Output = Result<Vec<Run>, IoError>>;
+
+    /// Selects the snapshot or volume with which [`Self::changes`] compares this device.
+    fn compare_with(&self, _base: &str) -> impl Future<Output = Result<(), ConnectError>> {
+        async {
+            Err(ConnectError::Invalid(
+                "this export does not track changes".to_owned(),
+            ))
+        }
+    }
+
+    /// Like [`Self::status`], but [`RunKind::Data`] marks a range that may differ from the base.
+    fn changes(
+        &self,
+        _at: u64,
+        len: u64,
+        _runs_max: usize,
+    ) -> impl Future<Output = Result<Vec<Run>, IoError>> {
+        async move {
+            Ok(vec![Run {
+                len,
+                kind: RunKind::Data,
+            }])
+        }
+    }
 }
 
 /// Identifies a volume that this server owns. While both fields are unchanged, no other server has written it.
@@ -60,6 +84,42 @@ pub trait BlockDevice: 'static {
 pub struct Lasting {
     pub volume: [u8; 16],
     pub epoch: u64,
+}
+
+/// Identifies a local block device across its connections, which different processes may open.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Session {
+    /// Chosen at random by the client.
+    pub id: u32,
+    /// What the server returned for the previous connection. Empty for the first.
+    pub token: Vec<u8>,
+}
+
+impl Session {
+    pub const TOKEN_BYTES_MAX: usize = 64;
+    /// Linux has no process ID with this bit.
+    const MARK: u32 = 1 << 31;
+
+    pub fn new(id: u32, token: Vec<u8>) -> Self {
+        Self { id, token }
+    }
+
+    /// Whether the peer stands for a session instead of a process.
+    pub fn is_peer(peer: &Peer) -> bool {
+        matches!(peer, Peer::Process { pid, .. } if pid & Self::MARK != 0)
+    }
+
+    /// The client's identity under rule 17. A remote host keeps its own.
+    pub(crate) fn peer(id: Option<u32>, peer: Peer) -> Peer {
+        match (id, peer) {
+            (Some(id), Peer::Process { uid, .. } | Peer::Hidden { uid, .. }) => Peer::Process {
+                pid: id | Self::MARK,
+                uid,
+            },
+            (_, peer) => peer,
+        }
+    }
 }
 
 /// Resolves export names for a front end.
@@ -83,6 +143,17 @@ pub trait Exports: 'static {
         self.connect(name, peer)
     }
 
+    /// Like `connect`, and also returns the token for the session's next connection. Returns `None` if the volume may no
+    /// longer hold what the client has cached since it got `token`.
+    fn resume(
+        &self,
+        name: &str,
+        peer: &Peer,
+        _token: &[u8],
+    ) -> impl Future<Output = Result<Resumed<Self::Device>, ConnectError>> {
+        async move { Ok(Some((self.connect(name, peer).await?, Vec::new()))) }
+    }
+
     /// Returns the export's size and access mode without opening it for writing.
     fn look(&self, name: &str) -> impl Future<Output = Result<Look, ConnectError>>;
 
@@ -94,6 +165,9 @@ pub trait Exports: 'static {
     /// Names that can be connected to, sorted.
     fn names(&self) -> impl Future<Output = Vec<String>>;
 }
+
+/// A device and its next resume token, unless the session is stale.
+pub type Resumed<D> = Option<(Rc<D>, Vec<u8>)>;
 
 /// The export properties that NBD_OPT_INFO reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

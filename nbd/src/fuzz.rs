@@ -23,6 +23,7 @@ pub fn run(input: &[u8]) {
     let features = Features {
         structured: mode & 1 != 0,
         allocation: mode & 2 != 0,
+        dirty_bitmap: false,
     };
     let access = if mode & 4 == 0 {
         Access::ReadWrite

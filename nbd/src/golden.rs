@@ -46,6 +46,7 @@ fn handshake() -> Vec<Group> {
         ("LIST_META_CONTEXT", option::LIST_META_CONTEXT, 9),
         ("SET_META_CONTEXT", option::SET_META_CONTEXT, 10),
         ("EXTENDED_HEADERS", option::EXTENDED_HEADERS, 11),
+        ("SESSION", option::SESSION, 0x474c_0001),
     ];
     let replies = vec![
         ("ACK", reply::ACK, 1),
@@ -59,11 +60,13 @@ fn handshake() -> Vec<Group> {
         ("ERR_UNKNOWN", reply::ERR_UNKNOWN, 0x8000_0006),
         ("ERR_SHUTDOWN", reply::ERR_SHUTDOWN, 0x8000_0007),
         ("ERR_TOO_BIG", reply::ERR_TOO_BIG, 0x8000_0009),
+        ("ERR_STALE", reply::ERR_STALE, 0xc74c_0001),
     ];
     let info = vec![
         ("EXPORT", info::EXPORT, 0),
         ("NAME", info::NAME, 1),
         ("BLOCK_SIZE", info::BLOCK_SIZE, 3),
+        ("RESUME_TOKEN", info::RESUME_TOKEN, 0x474c),
     ];
     vec![
         group("magic", magics),

@@ -10,8 +10,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::wire::{self, Cursor, Violation, allocation, export, hello, info, option, reply};
-use crate::device::{Access, ConnectError, Look};
+use super::wire::{
+    self, Cursor, Violation, allocation, dirty_bitmap, export, hello, info, option, reply,
+};
+use crate::device::{Access, ConnectError, Look, Session};
 
 /// Options per handshake. Exceeding this closes the connection.
 pub(crate) const OPTIONS_MAX: u32 = 256;
@@ -28,11 +30,20 @@ pub(crate) struct Handshake {
     fixed: bool,
     no_zeroes: bool,
     structured: bool,
-    /// The export for which the client selected `base:allocation`.
-    allocation_for: Option<String>,
+    contexts: Contexts,
+    pub(crate) session: Option<Session>,
     options: u32,
     /// Set for a TLS client.
     pub(crate) allowed: Option<crate::tls::AllowedExports>,
+}
+
+/// The metadata contexts that a client selected for one export.
+#[derive(Debug, Default)]
+struct Contexts {
+    export: String,
+    allocation: bool,
+    /// The base of the dirty bitmap. A connection has at most one.
+    base: Option<String>,
 }
 
 /// The features negotiated for the transmission phase.
@@ -40,6 +51,9 @@ pub(crate) struct Handshake {
 pub(crate) struct Features {
     pub(crate) structured: bool,
     pub(crate) allocation: bool,
+    /// A connection with this feature is not handed over.
+    #[serde(skip)]
+    pub(crate) dirty_bitmap: bool,
 }
 
 impl Action {
@@ -102,7 +116,8 @@ impl Handshake {
             fixed: flags & fixed != 0,
             no_zeroes: flags & no_zeroes != 0,
             structured: false,
-            allocation_for: None,
+            contexts: Contexts::default(),
+            session: None,
             options: 0,
             allowed: None,
         })
@@ -113,7 +128,9 @@ impl Handshake {
         let action = self.parse_option(kind, data)?;
         let text =
             "the client certificate does not allow this export; see `servers.nbd.tls.clients`";
-        match action.export().is_none_or(|name| self.allows(name)) {
+        let allows =
+            |name| self.allows(name) && self.base(name).is_none_or(|base| self.allows(base));
+        match action.export().is_none_or(allows) {
             true => Ok(action),
             false if kind == option::EXPORT_NAME => Err(Violation::ExportName(text.to_owned())),
             false => Ok(error(kind, reply::ERR_POLICY, text)),
@@ -151,6 +168,13 @@ impl Handshake {
                 error(kind, reply::ERR_INVALID, "the option takes no data")
             }
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => self.meta_context(kind, data),
+            option::SESSION => match data.split_first_chunk() {
+                Some((id, token)) if token.len() <= Session::TOKEN_BYTES_MAX => {
+                    self.session = Some(Session::new(u32::from_be_bytes(*id), token.to_vec()));
+                    Action::Reply(single(kind, reply::ACK, &[]))
+                }
+                _ => error(kind, reply::ERR_INVALID, "malformed session"),
+            },
             option::STARTTLS if self.allowed.is_some() => {
                 error(kind, reply::ERR_INVALID, "TLS is already in use")
             }
@@ -169,24 +193,32 @@ impl Handshake {
         let is_set = kind == option::SET_META_CONTEXT;
         if is_set {
             // Each SET replaces the previous selection, even if it fails.
-            self.allocation_for = None;
+            self.contexts = Contexts::default();
         }
         if !self.structured {
             let text = "metadata contexts need structured replies";
             return error(kind, reply::ERR_INVALID, text);
         }
-        let Some((name, wanted)) = parse_queries(data, is_set) else {
+        let Some(wanted) = parse_queries(data, is_set) else {
             return error(kind, reply::ERR_INVALID, "malformed queries");
         };
+        let allocation = wanted
+            .allocation
+            .then(|| (allocation::CONTEXT_ID, allocation::CONTEXT.to_owned()));
+        let bitmap = wanted.base.as_ref().map(|base| {
+            (
+                dirty_bitmap::CONTEXT_ID,
+                format!("{}{base}", dirty_bitmap::CONTEXT_PREFIX),
+            )
+        });
         let mut bytes = Vec::new();
-        if wanted {
-            let id = if is_set { allocation::CONTEXT_ID } else { 0 };
-            let mut context = id.to_be_bytes().to_vec();
-            context.extend_from_slice(allocation::CONTEXT.as_bytes());
+        for (id, name) in allocation.into_iter().chain(bitmap) {
+            let id = if is_set { id } else { 0 };
+            let context = [&id.to_be_bytes(), name.as_bytes()].concat();
             wire::push_option_reply(&mut bytes, kind, reply::META_CONTEXT, &context);
         }
-        if is_set && wanted {
-            self.allocation_for = Some(name.to_owned());
+        if is_set {
+            self.contexts = wanted;
         }
         wire::push_option_reply(&mut bytes, kind, reply::ACK, &[]);
         Action::Reply(bytes)
@@ -233,6 +265,21 @@ impl Handshake {
         bytes
     }
 
+    /// Precedes [`Self::described`] in the reply to a session's GO.
+    pub(crate) fn resume_token(token: &[u8]) -> Vec<u8> {
+        single(
+            option::GO,
+            reply::INFO,
+            &[&info::RESUME_TOKEN.to_be_bytes(), token].concat(),
+        )
+    }
+
+    /// The error reply to the GO of a session that cannot resume.
+    pub(crate) fn stale() -> Vec<u8> {
+        let text = "the volume was changed, fenced or deleted while the device was disconnected";
+        single(option::GO, reply::ERR_STALE, text.as_bytes())
+    }
+
     /// The error reply to INFO or GO, with a message.
     pub(crate) fn refused(question: &Question, why: &ConnectError) -> Vec<u8> {
         let kind = match why {
@@ -266,8 +313,17 @@ impl Handshake {
         Features {
             structured: self.structured,
             // A metadata context applies only to the export that it was set for.
-            allocation: self.structured && self.allocation_for.as_deref() == Some(name),
+            allocation: self.contexts.export == name && self.contexts.allocation,
+            dirty_bitmap: self.base(name).is_some(),
         }
+    }
+
+    /// The base of the dirty bitmap that the client selected for this export.
+    pub(crate) fn base(&self, name: &str) -> Option<&str> {
+        self.contexts
+            .base
+            .as_deref()
+            .filter(|_| self.contexts.export == name)
     }
 
     fn export_flags(&self, access: Access) -> u16 {
@@ -335,19 +391,28 @@ fn parse_question(kind: u32, data: &[u8]) -> Option<Question> {
     })
 }
 
-/// The export's name, and whether a query selects `base:allocation`, the only context there is.
-fn parse_queries(data: &[u8], is_set: bool) -> Option<(&str, bool)> {
+fn parse_queries(data: &[u8], is_set: bool) -> Option<Contexts> {
     let mut cursor = Cursor::new(data);
-    let name = cursor.string()?;
+    let export = cursor.string()?.to_owned();
     let count = cursor.u32()?;
-    // An empty query list selects all contexts for LIST and none for SET.
-    let mut wanted = count == 0 && !is_set;
+    // An empty query list selects `base:allocation` for LIST and nothing for SET.
+    let mut wanted = Contexts {
+        export,
+        allocation: count == 0 && !is_set,
+        base: None,
+    };
     // Each iteration consumes at least four bytes or ends the loop.
     for _ in 0..count {
         let query = cursor.string()?;
-        wanted |= query == allocation::CONTEXT || (!is_set && query == "base:");
+        wanted.allocation |= query == allocation::CONTEXT || (!is_set && query == "base:");
+        if let Some(base) = query
+            .strip_prefix(dirty_bitmap::CONTEXT_PREFIX)
+            .filter(|it| !it.is_empty())
+        {
+            wanted.base.get_or_insert_with(|| base.to_owned());
+        }
     }
-    cursor.is_empty().then_some((name, wanted))
+    cursor.is_empty().then_some(wanted)
 }
 
 fn error(option: u32, kind: u32, text: &str) -> Action {

@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use super::handshake::Features;
 use super::wire::{
-    self, CHUNK_HEADER_BYTES, ChunkHeader, Errno, RequestHeader, allocation, chunk, command, flag,
+    self, CHUNK_HEADER_BYTES, ChunkHeader, Errno, RequestHeader, allocation, chunk, command,
+    dirty_bitmap, flag,
 };
 use crate::decoder::Request;
 use crate::device::{Access, BlockDevice, Fua, IoError, Run, RunKind};
@@ -59,7 +60,8 @@ pub(crate) enum Operation {
 enum Answer {
     Done,
     Data(Bytes),
-    Status(Vec<Run>),
+    /// The ID and the extents of each selected context.
+    Status(Vec<(u32, Vec<Run>)>),
 }
 
 /// Executes one request to completion, even if the client has disconnected. Returns `None` if the server exits first,
@@ -71,7 +73,7 @@ pub(crate) async fn answer<D: BlockDevice>(
 ) -> Option<Reply> {
     let header = request.header;
     let outcome = match judge(request, features, device.size_bytes(), device.access()) {
-        Ok(operation) => match perform(&*device, operation).await {
+        Ok(operation) => match perform(&*device, features, operation).await {
             Ok(answer) => Ok(answer),
             Err(why) => Err((errno(why)?, why.to_string())),
         },
@@ -190,7 +192,7 @@ fn check_place(header: &RequestHeader, size_bytes: u64, access: Access) -> Resul
 }
 
 fn judge_status(header: &RequestHeader, features: Features) -> Result<Operation, Refusal> {
-    if !features.allocation {
+    if !features.allocation && !features.dirty_bitmap {
         return Err(invalid("no metadata context was negotiated"));
     }
     if header.length == 0 {
@@ -208,7 +210,11 @@ fn judge_status(header: &RequestHeader, features: Features) -> Result<Operation,
     })
 }
 
-async fn perform<D: BlockDevice>(device: &D, operation: Operation) -> Result<Answer, IoError> {
+async fn perform<D: BlockDevice>(
+    device: &D,
+    features: Features,
+    operation: Operation,
+) -> Result<Answer, IoError> {
     match operation {
         Operation::Read { len: 0, .. } => Ok(Answer::Data(Bytes::new())),
         Operation::Read { at, len } => read(device, at, len).await.map(Answer::Data),
@@ -218,11 +224,33 @@ async fn perform<D: BlockDevice>(device: &D, operation: Operation) -> Result<Ans
         // Box these rare futures so that they do not enlarge every request's future.
         Operation::Prefetch { at, len } => done(Box::pin(device.prefetch(at, len)).await),
         Operation::Status { at, len, runs_max } => {
-            let runs = Box::pin(device.status(at, len, runs_max)).await?;
-            Ok(Answer::Status(whole_runs(runs, len, runs_max)))
+            Box::pin(status(device, features, (at, len), runs_max)).await
         }
         Operation::Nothing => Ok(Answer::Done),
     }
+}
+
+async fn status<D: BlockDevice>(
+    device: &D,
+    features: Features,
+    (at, len): (u64, u64),
+    runs_max: usize,
+) -> Result<Answer, IoError> {
+    // Two contexts share the memory that is reserved for one reply.
+    let runs_max = match features.allocation && features.dirty_bitmap {
+        true => runs_max.min(STATUS_RUNS_MAX / 4),
+        false => runs_max,
+    };
+    let mut contexts = Vec::new();
+    if features.allocation {
+        let runs = device.status(at, len, runs_max).await?;
+        contexts.push((allocation::CONTEXT_ID, whole_runs(runs, len, runs_max)));
+    }
+    if features.dirty_bitmap {
+        let runs = device.changes(at, len, runs_max).await?;
+        contexts.push((dirty_bitmap::CONTEXT_ID, whole_runs(runs, len, runs_max)));
+    }
+    Ok(Answer::Status(contexts))
 }
 
 fn done(outcome: Result<(), IoError>) -> Result<Answer, IoError> {
@@ -286,7 +314,7 @@ fn simple_reply(header: &RequestHeader, answer: Answer) -> Reply {
     Reply::new(&wire::simple_reply(header.cookie, 0), body)
 }
 
-/// Every reply has at most one chunk, so DF is always honoured.
+/// A read has one chunk, so DF is always honoured.
 fn structured_reply(header: &RequestHeader, answer: Answer) -> Reply {
     match answer {
         Answer::Data(data) if !data.is_empty() => {
@@ -304,20 +332,39 @@ fn structured_reply(header: &RequestHeader, answer: Answer) -> Reply {
         Answer::Data(_) => Reply::new(&last_chunk(header, chunk::NONE, 0), Bytes::new()),
         // A simple reply is allowed except for reads. libnbd reads it with one system call, and a chunk with two.
         Answer::Done => simple_reply(header, answer),
-        Answer::Status(runs) => {
-            let mut body = allocation::CONTEXT_ID.to_be_bytes().to_vec();
-            for run in runs {
-                let length = u32::try_from(run.len).expect("cut to the request, which is a u32");
-                let flags = match run.kind {
-                    RunKind::Data => 0,
-                    RunKind::Hole => allocation::HOLE | allocation::ZERO,
-                };
-                body.extend_from_slice(&length.to_be_bytes());
-                body.extend_from_slice(&u32::to_be_bytes(flags));
-            }
-            with_body(header, chunk::BLOCK_STATUS, body)
+        Answer::Status(contexts) => status_reply(header, &contexts),
+    }
+}
+
+/// One chunk for each context.
+fn status_reply(header: &RequestHeader, contexts: &[(u32, Vec<Run>)]) -> Reply {
+    let mut bytes = Vec::new();
+    for (number, (id, runs)) in contexts.iter().enumerate() {
+        let chunk = ChunkHeader {
+            flags: if number + 1 == contexts.len() {
+                chunk::DONE
+            } else {
+                0
+            },
+            kind: chunk::BLOCK_STATUS,
+            cookie: header.cookie,
+            length: u32::try_from(4 + 8 * runs.len()).expect("a bounded number of runs"),
+        };
+        bytes.extend_from_slice(&chunk.encode());
+        bytes.extend_from_slice(&id.to_be_bytes());
+        for run in runs {
+            let length = u32::try_from(run.len).expect("cut to the request, which is a u32");
+            let flags = match (*id, run.kind) {
+                (dirty_bitmap::CONTEXT_ID, RunKind::Data) => dirty_bitmap::DIRTY,
+                (allocation::CONTEXT_ID, RunKind::Hole) => allocation::HOLE | allocation::ZERO,
+                _ => 0,
+            };
+            bytes.extend_from_slice(&length.to_be_bytes());
+            bytes.extend_from_slice(&flags.to_be_bytes());
         }
     }
+    let body = bytes.split_off(CHUNK_HEADER_BYTES);
+    Reply::new(&bytes, body.into())
 }
 
 fn structured_error(header: &RequestHeader, errno: Errno, text: &str) -> Reply {

@@ -48,6 +48,8 @@ pub mod option {
     pub const LIST_META_CONTEXT: u32 = 9;
     pub const SET_META_CONTEXT: u32 = 10;
     pub const EXTENDED_HEADERS: u32 = 11;
+    /// A GlideFS extension: see [`crate::device::Session`].
+    pub const SESSION: u32 = 0x474c_0001;
 }
 
 /// Option reply types. Errors have the top bit set.
@@ -64,6 +66,8 @@ pub mod reply {
     pub const ERR_UNKNOWN: u32 = ERROR + 6;
     pub const ERR_SHUTDOWN: u32 = ERROR + 7;
     pub const ERR_TOO_BIG: u32 = ERROR + 9;
+    /// A GlideFS extension: the session cannot resume, now or later.
+    pub const ERR_STALE: u32 = ERROR + 0x474c_0001;
 
     pub const fn is_error(kind: u32) -> bool {
         kind & ERROR != 0
@@ -75,6 +79,8 @@ pub mod info {
     pub const EXPORT: u16 = 0;
     pub const NAME: u16 = 1;
     pub const BLOCK_SIZE: u16 = 3;
+    /// A GlideFS extension: the token for the session's next connection.
+    pub const RESUME_TOKEN: u16 = 0x474c;
 }
 
 /// Transmission flags, which advertise an export's capabilities.
@@ -122,6 +128,14 @@ pub mod chunk {
     pub const BLOCK_STATUS: u16 = 5;
     pub const ERROR: u16 = (1 << 15) + 1;
     pub const ERROR_OFFSET: u16 = (1 << 15) + 2;
+}
+
+/// The metadata context for changes. It has QEMU's name and flag, which backup tools know.
+pub mod dirty_bitmap {
+    /// The name of the base follows.
+    pub const CONTEXT_PREFIX: &str = "qemu:dirty-bitmap:";
+    pub const CONTEXT_ID: u32 = 2;
+    pub const DIRTY: u32 = 1;
 }
 
 /// The `base:allocation` metadata context.

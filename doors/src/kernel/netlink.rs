@@ -38,6 +38,7 @@ const NBD_REQUEST_SECONDS: u16 = 4;
 const NBD_SERVER_FLAGS: u16 = 5;
 const NBD_SOCKETS: u16 = 7;
 const NBD_DEAD_CONNECTION_SECONDS: u16 = 8;
+const NBD_BACKEND: u16 = 10;
 const SOCKET_ITEM: u16 = 1;
 const SOCKET_FD: u16 = 1;
 /// Transmission flags: `HAS_FLAGS`, `SEND_FLUSH`, `SEND_FUA` and `SEND_TRIM`.
@@ -54,10 +55,34 @@ pub(super) struct Family {
     pub(super) group: u32,
 }
 
+/// Names a device to the kernel.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Address {
+    /// `None` lets the kernel choose a free device, or create one.
+    pub(super) index: Option<u32>,
+    /// The kernel refuses to reconfigure a device that has another session.
+    pub(super) session: Option<u32>,
+}
+
+impl Address {
+    /// The contents of `/sys/block/nbdN/backend`.
+    pub(super) fn backend(self) -> Option<String> {
+        self.session.map(|id| format!("glidefs-{id:08x}"))
+    }
+
+    fn attributes(self) -> Vec<u8> {
+        let index = self.index.map(|it| attribute(NBD_INDEX, &it.to_le_bytes()));
+        let backend = self
+            .backend()
+            .map(|it| attribute(NBD_BACKEND, &[it.as_bytes(), &[0]].concat()));
+        index.into_iter().chain(backend).flatten().collect()
+    }
+}
+
 /// A device's settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Device {
-    pub(super) index: u32,
+    pub(super) address: Address,
     pub(super) found: Found,
     /// How long requests wait for a reconnect before they fail.
     pub(super) dead_seconds: u64,
@@ -104,7 +129,7 @@ pub(super) fn connect(family: Family, device: Device, socket: u32) -> Vec<u8> {
         (NBD_SERVER_FLAGS, SERVER_DOES | read_only),
         (NBD_DEAD_CONNECTION_SECONDS, device.dead_seconds),
     ];
-    let mut body = attribute(NBD_INDEX, &device.index.to_le_bytes());
+    let mut body = device.address.attributes();
     for (kind, number) in numbers {
         body.extend_from_slice(&attribute(kind, &number.to_le_bytes()));
     }
@@ -112,15 +137,23 @@ pub(super) fn connect(family: Family, device: Device, socket: u32) -> Vec<u8> {
     message(family.id, NBD_CONNECT, NBD_VERSION, &body)
 }
 
-/// Replaces a device's dead connection.
-pub(super) fn reconnect(family: Family, index: u32, socket: u32) -> Vec<u8> {
-    let mut body = attribute(NBD_INDEX, &index.to_le_bytes());
-    body.extend_from_slice(&socket_list(socket));
-    message(family.id, NBD_RECONFIGURE, NBD_VERSION, &body)
+/// Replaces a device's connection if that is dead, and sets how long requests wait for the next one.
+pub(super) fn reconnect(
+    family: Family,
+    address: Address,
+    dead_seconds: u64,
+    socket: u32,
+) -> Vec<u8> {
+    let body = [
+        address.attributes(),
+        attribute(NBD_DEAD_CONNECTION_SECONDS, &dead_seconds.to_le_bytes()),
+        socket_list(socket),
+    ];
+    message(family.id, NBD_RECONFIGURE, NBD_VERSION, &body.concat())
 }
 
-pub(super) fn resize(family: Family, index: u32, size_bytes: u64) -> Vec<u8> {
-    let mut body = attribute(NBD_INDEX, &index.to_le_bytes());
+pub(super) fn resize(family: Family, address: Address, size_bytes: u64) -> Vec<u8> {
+    let mut body = address.attributes();
     body.extend_from_slice(&attribute(NBD_SIZE, &size_bytes.to_le_bytes()));
     message(family.id, NBD_RECONFIGURE, NBD_VERSION, &body)
 }
@@ -146,6 +179,18 @@ pub(super) fn acknowledged(family: Family, answer: &[u8]) -> io::Result<()> {
         _ if kind == family.id => Ok(()),
         _ => Err(senseless(format_args!("a message of type {kind}"))),
     }
+}
+
+/// The device index in the reply to [`connect`].
+pub(super) fn created(family: Family, answer: &[u8]) -> io::Result<u32> {
+    acknowledged(family, answer)?;
+    let attributes = attributes_in(
+        open(answer)?
+            .1
+            .get(GENERIC_HEADER_BYTES..)
+            .unwrap_or_default(),
+    )?;
+    number(find(&attributes, NBD_INDEX)?)
 }
 
 /// The device index, if the message is `NBD_CMD_LINK_DEAD`.
@@ -269,7 +314,15 @@ mod tests {
 
     #[test]
     fn a_socket_is_an_item_in_a_list() {
-        let message = reconnect(FAMILY, 0, 5);
+        let message = reconnect(
+            FAMILY,
+            Address {
+                index: Some(0),
+                session: None,
+            },
+            60,
+            5,
+        );
         let (kind, body) = open(&message).expect("a message");
         assert_eq!((kind, body[0]), (31, NBD_RECONFIGURE));
         let attributes = attributes_in(&body[4..]).expect("attributes");
@@ -281,7 +334,10 @@ mod tests {
     #[test]
     fn a_device_is_told_its_size_and_that_it_is_only_read() {
         let device = Device {
-            index: 3,
+            address: Address {
+                index: Some(3),
+                session: None,
+            },
             found: Found {
                 size_bytes: 1 << 40,
                 is_read_only: true,

@@ -42,6 +42,10 @@ const USER_COPY: u64 = 1 << 7;
 const NUMBERED_AS_IOCTL: u64 = 1 << 6;
 /// `UBLK_F_UPDATE_SIZE`. Needs Linux 6.16.
 const RESIZABLE: u64 = 1 << 10;
+/// `UBLK_F_USER_RECOVERY` and `UBLK_F_USER_RECOVERY_REISSUE`: requests wait for a new process, which gets those in flight again.
+const RECOVERABLE: u64 = 1 << 3 | 1 << 4;
+/// `UBLK_S_DEV_DEAD`: the device was never started, or has stopped.
+const DEAD: u16 = 0;
 const READ_ONLY: u32 = 1;
 const VOLATILE_CACHE: u32 = 1 << 2;
 const HAS_BASIC: u32 = 1;
@@ -55,6 +59,10 @@ const DELETE_SOON: u32 = 0x8020_7514;
 const START: u32 = 0xc020_7506;
 const STOP: u32 = 0xc020_7507;
 const SET_PARAMETERS: u32 = 0xc020_7508;
+const START_RECOVERY: u32 = 0xc020_7510;
+const END_RECOVERY: u32 = 0xc020_7511;
+/// An `_IOR`.
+const GET_INFO: u32 = 0x8020_7502;
 const UPDATE_SIZE: u32 = 0xc020_7515;
 const FETCH: u32 = 0xc010_7520;
 const COMMIT_AND_FETCH: u32 = 0xc010_7521;
@@ -72,12 +80,14 @@ const QUEUE_SHIFT: u32 = TAG_SHIFT + 16;
 
 /// Polls while waiting for a deletion: 5 s in total.
 const LOOKS_MAX: u32 = 50;
+/// The kernel can take one request timeout, 30 s, to notice that a process has died. This waits for 90 s.
+const RECOVERY_ATTEMPTS_MAX: u32 = 900;
 /// The `user_data` of the eventfd poll, in place of a tag.
 const BELL: u64 = u64::MAX;
 
 /// A ublk device id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Number(u32);
+pub(super) struct Number(pub(super) u32);
 
 impl Number {
     pub(super) fn block_device(self) -> PathBuf {
@@ -89,8 +99,53 @@ impl Number {
     }
 }
 
-/// Creates a device without starting it.
-pub(super) fn add(queues: u16) -> io::Result<Number> {
+/// An existing device.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Info {
+    pub(super) number: Number,
+    pub(super) queues: u16,
+    pub(super) is_started: bool,
+    pub(super) session: u64,
+}
+
+pub(super) fn info(number: Number) -> io::Result<Info> {
+    let mut info = [0; INFO_BYTES];
+    tell(GET_INFO, number.0, &mut info, 0)?;
+    Ok(Info {
+        number,
+        queues: u16::from_le_bytes([info[0], info[1]]),
+        is_started: u16::from_le_bytes([info[4], info[5]]) != DEAD,
+        session: u64::from_le_bytes(*info[32..].first_chunk().expect("within it")),
+    })
+}
+
+/// Prepares a device whose process has died for new queues.
+pub(super) fn start_recovery(device: Number) -> io::Result<()> {
+    for _ in 0..RECOVERY_ATTEMPTS_MAX {
+        match tell(START_RECOVERY, device.0, &mut [], 0) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => crate::link::pause(),
+            // The driver has reset the queues already, for a process that died during its recovery.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Ok(()),
+            outcome => return outcome,
+        }
+    }
+    Err(io::Error::other(
+        "its previous process has not exited; try again",
+    ))
+}
+
+/// Resumes I/O, once all queues fetch requests.
+pub(super) fn end_recovery(device: Number) -> io::Result<()> {
+    tell(
+        END_RECOVERY,
+        device.0,
+        &mut [],
+        u64::from(std::process::id()),
+    )
+}
+
+/// Creates a device without starting it. With a session, it outlives this process.
+pub(super) fn add(queues: u16, session: Option<u32>) -> io::Result<Number> {
     let mut info = [0; INFO_BYTES];
     let mut put = |at: usize, bytes: &[u8]| info[at..at + bytes.len()].copy_from_slice(bytes);
     put(0, &queues.to_le_bytes());
@@ -99,10 +154,13 @@ pub(super) fn add(queues: u16) -> io::Result<Number> {
     // The driver chooses a number.
     put(12, &u32::MAX.to_le_bytes());
     put(16, &std::process::id().to_le_bytes());
+    let recovery = session.map_or(0, |_| RECOVERABLE);
     put(
         24,
-        &(USER_COPY | NUMBERED_AS_IOCTL | RESIZABLE).to_le_bytes(),
+        &(USER_COPY | NUMBERED_AS_IOCTL | RESIZABLE | recovery).to_le_bytes(),
     );
+    // `ublksrv_flags`, which the driver only stores.
+    put(32, &session.unwrap_or(0).to_le_bytes());
     tell(ADD, u32::MAX, &mut info, 0)?;
     let number = u32::from_le_bytes(*info[12..].first_chunk().expect("within it"));
     let flags = u64::from_le_bytes(*info[24..].first_chunk().expect("within it"));
@@ -405,7 +463,7 @@ mod tests {
     #[test_attributes::requires(no_ublk)]
     #[test]
     fn without_the_driver_it_says_what_to_load() {
-        let error = add(1).expect_err("there is no driver");
+        let error = add(1, None).expect_err("there is no driver");
         assert!(error.to_string().contains("modprobe ublk_drv"), "{error}");
     }
 }

@@ -76,6 +76,24 @@ impl<'a> Export<'a> {
         self.call(Method::POST, "/detach")
     }
 
+    /// Releases the volume whichever node has it, and invalidates the devices that are attached to it.
+    pub fn fence(self, expected_epoch: u64) -> Call<ExportDocument> {
+        self.call(Method::POST, "/fence")
+            .with(&FenceDocument::new(expected_epoch))
+    }
+
+    /// Reads the root from the store. A purged volume is not found.
+    pub fn root(self) -> Call<RootDocument> {
+        self.call(Method::GET, "/root")
+    }
+
+    /// The page of changes since `base` that starts at an offset. Both names may be `EXPORT@SNAPSHOT`.
+    pub fn diff(self, base: Option<&str>, from: u64) -> Call<DiffDocument> {
+        self.call(Method::GET, "/diff")
+            .query("base", base)
+            .query("from", Some(from))
+    }
+
     pub fn prepare(self, wanted: &PrepareDocument) -> Call<ExportDocument> {
         self.call(Method::POST, "/prepare").with(wanted)
     }

@@ -1,12 +1,14 @@
 //! The routes that an orchestrator uses to place VMs.
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Path, Query, State};
 
 use super::{Answer, Api, Body, Name, parse};
 use crate::control::{
-    CachedDocument, ConfirmDocument, DurabilityDocument, DurabilityStatus, ExportDocument,
-    FormatsDocument, GuestDocument, PlacementRequest, Reply, Request, SetDurability, SpaceDocument,
+    CachedDocument, ConfirmDocument, DiffDocument, DiffQuery, DurabilityDocument, DurabilityStatus,
+    ExportDocument, FormatsDocument, GuestDocument, PlacementRequest, Reply, Request, RootDocument,
+    SetDurability, SpaceDocument,
 };
 
 pub(super) async fn list_cached(State(api): State<Api>) -> Answer<Vec<CachedDocument>> {
@@ -21,6 +23,30 @@ pub(super) async fn cached(State(api): State<Api>, name: Name) -> Answer<CachedD
 pub(super) async fn space(State(api): State<Api>, name: Name) -> Answer<SpaceDocument> {
     let Path(name) = name?;
     send(&api, |reply| PlacementRequest::Space(name, reply)).await
+}
+
+pub(super) async fn root(State(api): State<Api>, name: Name) -> Answer<RootDocument> {
+    let Path(name) = name?;
+    send(&api, |reply| PlacementRequest::Root(name, reply)).await
+}
+
+pub(super) async fn fence(
+    State(api): State<Api>,
+    name: Name,
+    body: Body,
+) -> Answer<ExportDocument> {
+    let Path(name) = name?;
+    let how = parse(&body?, "{\"expected_epoch\": 7}")?;
+    send(&api, |reply| PlacementRequest::Fence(name, how, reply)).await
+}
+
+pub(super) async fn diff(
+    State(api): State<Api>,
+    name: Name,
+    query: Result<Query<DiffQuery>, QueryRejection>,
+) -> Answer<DiffDocument> {
+    let (Path(name), Query(query)) = (name?, query?);
+    send(&api, |reply| PlacementRequest::Diff(name, query, reply)).await
 }
 
 pub(super) async fn detach(State(api): State<Api>, name: Name) -> Answer<ExportDocument> {

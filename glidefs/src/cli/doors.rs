@@ -1,13 +1,13 @@
 //! `glidefs vhost-user`, `glidefs ublk` and `glidefs attach`: helper processes that serve an export to clients that do
 //! not speak NBD or do not reconnect.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use glidefs_doors::kernel::KernelDevice;
+use glidefs_doors::kernel::{KernelDevice, Options};
 use glidefs_doors::ublk::BlockDevice;
-use glidefs_doors::{OpenError, ServeError, Source, vhost_user};
+use glidefs_doors::{OpenError, RECORDS, ServeError, Source, vhost_user};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::ConfigArgument;
@@ -40,14 +40,47 @@ pub(super) struct VhostUser {
 pub(super) struct Ublk {
     #[command(flatten)]
     what: What,
+    #[command(flatten)]
+    host: HostDevice,
+}
+
+#[derive(Debug, Args)]
+struct HostDevice {
+    /// Directory for the record through which a later process adopts the device
+    #[arg(long, value_name = "DIRECTORY", default_value = RECORDS)]
+    records: PathBuf,
+    /// Print the device as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl HostDevice {
+    fn announce(&self, path: &Path, export: &str, is_adopted: bool) {
+        if self.json {
+            return output::json(
+                &serde_json::json!({"device": path.to_string_lossy(), "export": export, "adopted": is_adopted}),
+            );
+        }
+        let how = if is_adopted {
+            " Adopted it from an earlier process."
+        } else {
+            ""
+        };
+        output::line(format!(
+            "{} is `{export}` until this process stops (SIGTERM, Ctrl-C). Unmount it first.{how}",
+            path.display()
+        ));
+    }
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Attach {
     #[command(flatten)]
     what: What,
-    /// An unused NBD device, such as /dev/nbd0
-    device: PathBuf,
+    /// An NBD device, such as /dev/nbd0; defaults to the one that the export has already, or a free one
+    device: Option<PathBuf>,
+    #[command(flatten)]
+    host: HostDevice,
     /// Timeout after which the kernel resends a request; for tests only
     #[arg(long, value_name = "SECONDS", default_value_t = 0, hide = true)]
     request_timeout: u64,
@@ -70,33 +103,31 @@ pub(super) fn vhost_user(
 pub(super) fn ublk(arguments: Ublk, environment: &Environment) -> Result<ExitCode, Failure> {
     let source = source(arguments.what, environment)?;
     let export = source.export.clone();
-    let device = match BlockDevice::open(source) {
+    let device = match BlockDevice::open_or_adopt(source, &arguments.host.records) {
         Ok(device) => device,
         Err(error) => return ended(Err(error)),
     };
     let path = device.path();
     let stopper = device.stopper();
     at_a_signal(move || stopper.stop())?;
-    output::line(format!(
-        "{} is `{export}` until this process stops (SIGTERM, Ctrl-C). Unmount it first.",
-        path.display()
-    ));
+    arguments.host.announce(&path, &export, device.is_adopted());
     ended(device.wait())
 }
 
 pub(super) fn attach(arguments: Attach, environment: &Environment) -> Result<ExitCode, Failure> {
     let source = source(arguments.what, environment)?;
-    let (export, path) = (source.export.clone(), arguments.device);
-    let device = match KernelDevice::attach(source, &path, arguments.request_timeout) {
+    let export = source.export.clone();
+    let mut options = Options::new(arguments.host.records.clone());
+    (options.device, options.request_seconds) = (arguments.device, arguments.request_timeout);
+    let device = match KernelDevice::attach_or_adopt(source, &options) {
         Ok(device) => device,
         Err(error) => return ended(Err(error)),
     };
     let detacher = device.detacher();
     at_a_signal(move || detacher.detach())?;
-    output::line(format!(
-        "{} is `{export}` until this process stops (SIGTERM, Ctrl-C). Unmount it first.",
-        path.display()
-    ));
+    arguments
+        .host
+        .announce(&device.monitor().path(), &export, device.is_adopted());
     ended(device.wait())
 }
 

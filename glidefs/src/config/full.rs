@@ -10,6 +10,7 @@ use world::linux::RadosConfig;
 use super::cloud::CloudSettings;
 use super::{Config, ConfigError, Environment, Source, StoreAccess, TlsSettings};
 
+const ADVERTISED_HOST: &str = "servers.api.advertised_host";
 const DURABILITY: &str = "servers.nbd.durability";
 const INLINE_SMALL_SYNCS: &str = "servers.nbd.inline_small_syncs";
 const PREPARE_ON_CONNECT: &str = "servers.nbd.prepare_on_connect";
@@ -37,6 +38,8 @@ pub(crate) struct FullConfig {
     pub api_tls: Option<TlsSettings>,
     /// Further `Host` names that a loopback API without a token accepts.
     pub api_hosts: Vec<String>,
+    /// The host at which other nodes reach the API. Roots record it in place of the host name.
+    pub advertised_host: Option<String>,
     /// Created or grown at startup. Sizes in GiB, by name.
     pub exports: BTreeMap<String, f64>,
 }
@@ -82,6 +85,7 @@ impl FullConfig {
             .iter()
             .filter_map(|key| source.string(key))
             .collect();
+        let advertised_host = advertised_host(&mut source);
         let has_shard_count = source.has("cache.shards");
         let notes = source.take_notes();
         source.finish()?;
@@ -101,6 +105,7 @@ impl FullConfig {
             nbd_tls,
             api_tls,
             api_hosts,
+            advertised_host,
             exports,
             prepare_on_connect,
             journal,
@@ -139,6 +144,10 @@ impl FullConfig {
                 INLINE_SMALL_SYNCS,
                 self.inline_small_syncs != other.inline_small_syncs,
             ),
+            (
+                ADVERTISED_HOST,
+                self.advertised_host != other.advertised_host,
+            ),
             ("ceph", self.journal != other.journal),
             (
                 "store options",
@@ -168,6 +177,22 @@ impl FullConfig {
         );
         keys
     }
+}
+
+fn advertised_host(source: &mut Source<'_>) -> Option<String> {
+    let host = source.string(ADVERTISED_HOST)?;
+    let is_name = (1..=253).contains(&host.len())
+        && host
+            .bytes()
+            .all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it));
+    if !is_name && host.parse::<std::net::IpAddr>().is_err() {
+        source.problem(
+            ADVERTISED_HOST,
+            "is not a host name or an IP address",
+            "leave out the scheme and the port, as in \"10.0.0.5\"",
+        );
+    }
+    Some(host)
 }
 
 fn durability(source: &mut Source<'_>, journal: Option<&RadosConfig>) -> DurabilityLevel {
@@ -207,6 +232,7 @@ impl From<Config> for FullConfig {
             nbd_tls: None,
             api_tls: None,
             api_hosts: Vec::new(),
+            advertised_host: None,
             exports: BTreeMap::new(),
             base,
             has_shard_count: false,

@@ -37,6 +37,12 @@ pub enum PlacementRequest {
     /// Reports what keeps a volume's stored data.
     Space(String, Reply<super::SpaceDocument>),
     Member(String, super::MemberRequest),
+    /// Reads a volume's root from the store.
+    Root(String, Reply<super::RootDocument>),
+    /// Releases a volume whichever node has it, and invalidates its sessions.
+    Fence(String, super::FenceDocument, Reply<ExportDocument>),
+    /// Compares the map of a volume or `VOLUME@SNAPSHOT` with that of another.
+    Diff(String, super::DiffQuery, Reply<super::DiffDocument>),
 }
 
 impl PlacementRequest {
@@ -47,6 +53,9 @@ impl PlacementRequest {
             Self::Cached(name, _)
             | Self::Detach(name, _)
             | Self::Space(name, _)
+            | Self::Root(name, _)
+            | Self::Fence(name, ..)
+            | Self::Diff(name, ..)
             | Self::Member(name, _)
             | Self::Confirm(name, ..)
             | Self::AdmitGuest(name, ..)

@@ -161,6 +161,9 @@ impl ShardThreads {
         let publishing = settings::Publishing::new(config, edge);
         for (own, requests) in controls.into_iter().enumerate() {
             let mut shard = settings::shard(config, &folders[own], count);
+            if let Some(host) = &config.advertised_host {
+                shard.host.clone_from(host);
+            }
             shard.siblings = siblings[own].clone();
             shard.clients_come_for = clients_come_for;
             shard.departed = departed.remove(&own).unwrap_or_default();

@@ -2,6 +2,7 @@
 
 pub mod departed;
 pub(crate) mod rate_limit;
+pub(crate) mod session;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

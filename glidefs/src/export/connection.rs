@@ -1,15 +1,18 @@
 //! A client connection's handle on an export. It preserves what the handshake announced, even if the export changes.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use glidefs_nbd::device::{Access, BlockDevice, Fua, IoError, Lasting, Run};
+use glidefs_nbd::device::{Access, BlockDevice, ConnectError, Fua, IoError, Lasting, Run, RunKind};
+use glidefs_volume::Volume;
 use world::meter::Histogram;
 use world::{Instant, Peer, World};
 
 use super::clients::Sharing;
 use super::clients::departed::DepartedClients;
+use super::context::ShardContext;
+use super::read::diff;
 use super::{Export, PREFETCH_BYTES_MAX, Role};
 
 /// One connection. Dropping the last one starts the export's grace period (rule 15).
@@ -22,7 +25,6 @@ pub struct Connection<W: World> {
     access: Cell<Access>,
     /// The export that it connected to has been replaced.
     is_moved: Cell<bool>,
-    sharing: Sharing,
     /// The size that was announced to the client.
     size_bytes: u64,
     former: Rc<DepartedClients>,
@@ -30,6 +32,9 @@ pub struct Connection<W: World> {
     /// that it migrated from.
     has_written: Cell<bool>,
     is_done: Cell<bool>,
+    context: Rc<ShardContext<W>>,
+    /// The base of the client's dirty bitmap.
+    base: OnceCell<Volume<W>>,
 }
 
 impl<W: World> Connection<W> {
@@ -37,7 +42,7 @@ impl<W: World> Connection<W> {
         export: Rc<Export<W>>,
         peer: &Peer,
         former: &Rc<DepartedClients>,
-        sharing: Sharing,
+        context: &Rc<ShardContext<W>>,
     ) -> Self {
         let known = export.local_state();
         let known = known.and_then(|local| former.known(peer, local.id));
@@ -47,7 +52,8 @@ impl<W: World> Connection<W> {
         Self {
             access: Cell::new(Self::access_to(&export)),
             is_moved: Cell::new(false),
-            sharing,
+            context: Rc::clone(context),
+            base: OnceCell::new(),
             size_bytes: export.size_bytes(),
             peer: peer.clone(),
             former: Rc::clone(former),
@@ -136,7 +142,7 @@ impl<W: World> Connection<W> {
         };
         // A guest that lost this volume earlier still has its old filesystem in memory.
         let is_stale = self.former.known(&self.peer, local.id()).is_some();
-        self.sharing == Sharing::Shared
+        self.context.config.sharing == Sharing::Shared
             || !is_stale && export.clients.other_than(&self.peer).is_none()
     }
 
@@ -149,7 +155,11 @@ impl<W: World> Connection<W> {
         }
         match self.access.get() {
             Access::ReadWrite => {
-                self.has_written.set(true);
+                if !self.has_written.replace(true)
+                    && let Some(local) = self.export().local()
+                {
+                    self.former.wrote(local.id(), &self.peer);
+                }
                 Ok(())
             }
             Access::ReadOnly => Err(IoError::ReadOnly),
@@ -269,5 +279,33 @@ impl<W: World> BlockDevice for Connection<W> {
             export.status(at, len, runs_max).await
         })
         .await
+    }
+
+    async fn compare_with(&self, base: &str) -> Result<(), ConnectError> {
+        let base = diff::open(&self.context, base).await?;
+        self.base.get_or_init(|| base);
+        Ok(())
+    }
+
+    async fn changes(&self, at: u64, len: u64, runs_max: usize) -> Result<Vec<Run>, IoError> {
+        let export = self.export();
+        export.keep_pace(0).await;
+        export.may_read()?;
+        let is_published = export
+            .local_state()
+            .is_none_or(|it| it.last <= it.published);
+        let target = export.frames().volume().filter(|_| is_published);
+        let Some((base, target)) = self.base.get().zip(target) else {
+            // The map lacks some writes, so any range may have changed.
+            return Ok(vec![Run {
+                len,
+                kind: RunKind::Data,
+            }]);
+        };
+        let runs = diff::runs(export.world(), base, &target.frozen(), (at, len), runs_max).await;
+        runs.map_err(|error| {
+            tracing::warn!(export = export.name(), %error, "cannot compare the export with its base");
+            IoError::Io
+        })
     }
 }

@@ -1,6 +1,7 @@
 //! Reads of pages that are not in the export's own log.
 
 pub(crate) mod block_status;
+pub(crate) mod diff;
 pub(crate) mod fetch_scheduler;
 pub(crate) mod fork_base;
 pub(crate) mod frames;

@@ -12,12 +12,13 @@ use std::time::Duration;
 use world::sync::{OwnedSemaphorePermit, Semaphore};
 use world::{Peer, World};
 
-use glidefs_nbd::device::{Access, ConnectError, Exports, Look};
+use glidefs_nbd::device::{Access, ConnectError, Exports, Look, Resumed, Session};
 use glidefs_volume::{GUESTS_MAX, Members, RootView, Volume, VolumeName};
 use world::race::race;
 
 use super::clients::Sharing;
 use super::clients::departed::{Content, Departed, DepartedClients};
+use super::clients::session;
 use super::connection::Connection;
 use super::context::ShardContext;
 use super::context::lazy_bucket::Asked;
@@ -109,6 +110,10 @@ impl<W: World> Registry<W> {
 
     pub(crate) fn context(&self) -> &Rc<ShardContext<W>> {
         &self.context
+    }
+
+    pub(super) fn former(&self) -> &DepartedClients {
+        &self.former
     }
 
     /// Open exports, by name.
@@ -570,6 +575,10 @@ impl<W: World> Registry<W> {
             Connection::access_to(&export),
             export.clients.other_than(peer),
         ) {
+            let other = match Session::is_peer(&other) {
+                true => "a block device on this node".to_owned(),
+                false => other.to_string(),
+            };
             return Err(ConnectError::Refused(format!(
                 "export `{}` is in use by {other}; two clients would corrupt each other's filesystem (set `shared = true` under [servers.nbd] if your filesystem supports shared disks)",
                 export.name()
@@ -593,7 +602,7 @@ impl<W: World> Registry<W> {
             export,
             peer,
             &self.former,
-            self.context.config.sharing,
+            &self.context,
         )))
     }
 
@@ -633,6 +642,15 @@ impl<W: World> Exports for Registry<W> {
         }
         self.look_again(name).await;
         self.reconnect(name, peer).await
+    }
+
+    async fn resume(
+        &self,
+        name: &str,
+        peer: &Peer,
+        token: &[u8],
+    ) -> Result<Resumed<Connection<W>>, ConnectError> {
+        session::resume(self, name, peer, token).await
     }
 
     /// Skips the ownership check: the client was connected until a moment ago, and a delay could let another client in
@@ -731,7 +749,7 @@ fn anothers(name: &str, peer: &Peer) -> ConnectError {
     ))
 }
 
-fn left_running(name: &str, peer: &Peer) -> ConnectError {
+pub(super) fn left_running(name: &str, peer: &Peer) -> ConnectError {
     ConnectError::Refused(format!(
         "export `{name}` was written by another client after {peer} disconnected; a guest still running in that process would corrupt the data. Stop the process and start it again"
     ))

@@ -122,6 +122,8 @@ impl<W: World> Answers<W> {
                 PlacementRequest::ListCached(..)
                 | PlacementRequest::Cached(..)
                 | PlacementRequest::Space(..)
+                | PlacementRequest::Root(..)
+                | PlacementRequest::Diff(..)
                 | PlacementRequest::Durability(_, None, _)
                 | PlacementRequest::DurabilityLevel(_, None, _),
             ) => Some(&self.lookups),

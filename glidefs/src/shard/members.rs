@@ -152,7 +152,7 @@ impl<'a, W: World> Regrouping<'a, W> {
     async fn run(mut self, reply: Reply<RegroupedDocument>) {
         let (context, exports) = (self.registry.context(), self.exports.clone());
         let work = Box::pin(async {
-            let released = Box::pin(self.release()).await;
+            let released = Box::pin(release(self.registry, &self.exports)).await;
             let mut outcome = Box::pin(self.finish(released.is_ok())).await;
             let (is_released, mut must_retry) = (released.is_ok(), is_transient(&outcome));
             send(
@@ -177,28 +177,6 @@ impl<'a, W: World> Regrouping<'a, W> {
                 false => export.stop(),
             }
         }
-    }
-
-    async fn release(&self) -> Answer<()> {
-        // This shortens the pause, and avoids it if the store is down.
-        group::drain(&self.exports).await.map_err(unavailable)?;
-        self.exports.iter().for_each(|it| it.pause.set());
-        let writes = join_all(self.exports.iter().map(|it| it.pause.complete()));
-        if let First::Right(()) =
-            race(writes, self.registry.context().world.sleep(WRITES_WAIT_MAX)).await
-        {
-            return Err(unavailable(
-                "writes are waiting for a rate limit or a full cache; try again".to_owned(),
-            ));
-        }
-        join_all(
-            self.exports
-                .iter()
-                .map(|it| Box::pin(leave(self.registry, it))),
-        )
-        .await
-        .into_iter()
-        .collect()
     }
 
     /// Changes the groups if all exports were released, and gives the clients their exports back in any case.
@@ -318,4 +296,24 @@ async fn owned<W: World>(
         )),
         _ => restore::held(registry, door, name).await,
     }
+}
+
+/// Drains and detaches exports although they have clients, whose requests wait until the caller ends the pause.
+pub(super) async fn release<W: World>(
+    registry: &Registry<W>,
+    exports: &[Rc<Export<W>>],
+) -> Answer<()> {
+    // This shortens the pause, and avoids it if the store is down.
+    group::drain(exports).await.map_err(unavailable)?;
+    exports.iter().for_each(|it| it.pause.set());
+    let writes = join_all(exports.iter().map(|it| it.pause.complete()));
+    if let First::Right(()) = race(writes, registry.context().world.sleep(WRITES_WAIT_MAX)).await {
+        return Err(unavailable(
+            "writes are waiting for a rate limit or a full cache; try again".to_owned(),
+        ));
+    }
+    join_all(exports.iter().map(|it| Box::pin(leave(registry, it))))
+        .await
+        .into_iter()
+        .collect()
 }

@@ -19,6 +19,7 @@ use crate::export::document::{of_export, owner_text};
 use crate::export::group::Scope;
 use crate::export::open::options::{IfJournalLost, OpenOptions};
 use crate::export::prefetch::residency;
+use crate::export::read::diff;
 use crate::export::registry::{Registry, check_name};
 
 /// How long an export publishes without the sync delay after a confirmation request.
@@ -62,6 +63,19 @@ pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Place
         PlacementRequest::Space(name, reply) => {
             send(reply, super::space::report(registry, &name).await);
         }
+        PlacementRequest::Root(name, reply) => {
+            send(reply, super::fence::root(registry, &name).await);
+        }
+        PlacementRequest::Fence(name, how, reply) => send(
+            reply,
+            Box::pin(super::fence::run(registry, &name, how)).await,
+        ),
+        PlacementRequest::Diff(name, query, reply) => send(
+            reply,
+            Box::pin(diff::page(registry, &name, &query))
+                .await
+                .map_err(refusal),
+        ),
         PlacementRequest::Member(name, request) => {
             Box::pin(super::members::perform(registry, &name, request)).await;
         }

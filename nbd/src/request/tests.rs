@@ -5,10 +5,12 @@ const SIZE: u64 = 1 << 30;
 const PLAIN: Features = Features {
     structured: false,
     allocation: false,
+    dirty_bitmap: false,
 };
 const FULL: Features = Features {
     structured: true,
     allocation: true,
+    dirty_bitmap: false,
 };
 
 fn request(command: u16, flags: u16, offset: u64, length: u32) -> Request {
@@ -148,6 +150,7 @@ fn status_needs_its_context() {
     let features = Features {
         structured: true,
         allocation: false,
+        dirty_bitmap: false,
     };
     let asked = request(command::BLOCK_STATUS, 0, 0, 512);
     let got = judge(asked, features, SIZE, Access::ReadWrite);

@@ -4,7 +4,7 @@
 //! reconnected after another client had written to the volume, its next write would corrupt the newer filesystem.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use blockcache::{Epoch, Id, Seq};
 use serde::{Deserialize, Serialize};
@@ -45,7 +45,11 @@ pub struct Departed {
 
 /// Tracks local processes only. A remote host may run many guests, and a new one has no stale state.
 #[derive(Debug, Default)]
-pub(crate) struct DepartedClients(RefCell<VecDeque<(Peer, Content)>>);
+pub(crate) struct DepartedClients {
+    left: RefCell<VecDeque<(Peer, Content)>>,
+    /// The latest writer or session of each volume.
+    writers: RefCell<BTreeMap<Id, Peer>>,
+}
 
 impl DepartedClients {
     /// Restores the entries from the previous server process.
@@ -60,12 +64,31 @@ impl DepartedClients {
             let (pid, uid) = (it.pid, it.uid);
             (Peer::Process { pid, uid }, content)
         });
-        Self(RefCell::new(left.collect()))
+        Self {
+            left: RefCell::new(left.collect()),
+            writers: RefCell::default(),
+        }
+    }
+
+    pub(crate) fn wrote(&self, volume: Id, peer: &Peer) {
+        let mut writers = self.writers.borrow_mut();
+        if writers.len() == LEFT_MAX {
+            writers.pop_first();
+        }
+        writers.insert(volume, peer.clone());
+    }
+
+    /// Whether another client has written since `peer` connected. This also covers a peer that left before the server started.
+    pub(crate) fn has_other_writer(&self, volume: Id, peer: &Peer) -> bool {
+        self.writers
+            .borrow()
+            .get(&volume)
+            .is_some_and(|it| it != peer)
     }
 
     /// Lists the clients, except those for which `has` reports that they still have the content they knew.
     pub(crate) fn departed(&self, has: impl Fn(&Peer, &Content) -> bool) -> Vec<Departed> {
-        let left = self.0.borrow();
+        let left = self.left.borrow();
         let departed = left.iter().filter_map(|(peer, known)| match *peer {
             Peer::Process { pid, uid } if !has(peer, known) => Some(Departed {
                 pid,
@@ -86,7 +109,7 @@ impl DepartedClients {
             return;
         }
         self.forget(peer, content.volume);
-        let mut left = self.0.borrow_mut();
+        let mut left = self.left.borrow_mut();
         if left.len() == LEFT_MAX {
             left.pop_front();
         }
@@ -95,18 +118,18 @@ impl DepartedClients {
 
     /// Removes the entry of a peer that has finished with the volume.
     pub(crate) fn forget(&self, peer: &Peer, volume: Id) {
-        let mut left = self.0.borrow_mut();
+        let mut left = self.left.borrow_mut();
         left.retain(|(who, known)| who != peer || known.volume != volume);
     }
 
     /// Whether the peer has an entry for any volume.
     pub(crate) fn knows(&self, peer: &Peer) -> bool {
-        self.0.borrow().iter().any(|(who, _)| who == peer)
+        self.left.borrow().iter().any(|(who, _)| who == peer)
     }
 
     /// The content the peer last saw, or `None` if it never wrote to the volume or has finished with it.
     pub(crate) fn known(&self, peer: &Peer, volume: Id) -> Option<Content> {
-        let left = self.0.borrow();
+        let left = self.left.borrow();
         let mut known = left.iter().filter(|(who, _)| who == peer);
         let found = known.find(|(_, known)| known.volume == volume);
         found.map(|(_, known)| *known)

@@ -1,0 +1,215 @@
+//! Sends typed calls to a node's GlideFS server, and turns its errors into gRPC statuses.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use glidefs_client::types::{DeleteQuery, DurabilityLevel, ErrorDocument, RootDocument};
+use glidefs_client::{Call, Export, server};
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use serde::de::DeserializeOwned;
+use tonic::{Code, Status};
+use url::Url;
+
+use crate::Result;
+
+const CONNECT_WAIT_MAX: Duration = Duration::from_secs(5);
+/// A drain that takes longer continues on the server, and the orchestrator repeats its call.
+const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(120);
+/// A server is unreachable after this many probes, each of which takes 2 to 7 s.
+const PROBES_MAX: u32 = 3;
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The server of one node.
+#[derive(Clone, Debug)]
+pub(crate) struct Api {
+    client: reqwest::Client,
+    url: Url,
+    pub(crate) node: String,
+}
+
+impl Api {
+    pub(crate) fn new(
+        url: &Url,
+        node: &str,
+        token: Option<&str>,
+        ca_file: Option<&Path>,
+    ) -> anyhow::Result<Self> {
+        ensure!(
+            ["http", "https"].contains(&url.scheme()),
+            "--api must start with http:// or https://"
+        );
+        let mut headers = HeaderMap::new();
+        if let Some(token) = token {
+            let mut value = HeaderValue::try_from(format!("Bearer {}", token.trim()))
+                .context("the API token has invalid characters")?;
+            value.set_sensitive(true);
+            headers.insert(AUTHORIZATION, value);
+        }
+        let builder = reqwest::Client::builder()
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .default_headers(headers)
+            .connect_timeout(CONNECT_WAIT_MAX)
+            .timeout(RESPONSE_WAIT_MAX);
+        // A pooled connection to a lost node would hold a call until its timeout.
+        let builder = builder.pool_max_idle_per_host(0);
+        let builder =
+            match ca_file {
+                Some(file) => {
+                    let pem = std::fs::read(file)
+                        .with_context(|| format!("cannot read {}", file.display()))?;
+                    let certificates = reqwest::Certificate::from_pem_bundle(&pem)
+                        .ok()
+                        .filter(|it| !it.is_empty());
+                    // All nodes share one certificate, because their addresses are unknown when it is issued.
+                    builder
+                        .tls_certs_only(certificates.with_context(|| {
+                            format!("{} has no PEM certificate", file.display())
+                        })?)
+                        .tls_danger_accept_invalid_hostnames(true)
+                }
+                None if url.scheme() == "http" => builder.tls_certs_only([]),
+                None => builder,
+            };
+        Ok(Self {
+            client: builder.build()?,
+            url: url.clone(),
+            node: node.to_owned(),
+        })
+    }
+
+    /// The server of another node, or of this one.
+    pub(crate) fn on(&self, node: &str) -> Result<Self> {
+        let mut url = self.url.clone();
+        let is_valid = node == self.node
+            || match node.parse::<IpAddr>() {
+                Ok(address) => url.set_ip_host(address).is_ok(),
+                Err(_) => !node.contains(':') && url.set_host(Some(node)).is_ok(),
+            };
+        match is_valid {
+            true => Ok(Self {
+                client: self.client.clone(),
+                url,
+                node: node.to_owned(),
+            }),
+            false => Err(Status::not_found(format!(
+                "`{node}` is not a node's host name or address"
+            ))),
+        }
+    }
+
+    /// The server that has the volume open, or this one if the volume is detached.
+    pub(crate) fn owner_of(&self, root: &RootDocument) -> Result<Self> {
+        self.on(root.owner_host.as_deref().unwrap_or(&self.node))
+    }
+
+    pub(crate) async fn send<T: DeserializeOwned>(&self, call: Call<T>) -> Result<T> {
+        let unreachable = |error: reqwest::Error| {
+            Status::unavailable(format!(
+                "the GlideFS server of node {} does not respond: {:#}",
+                self.node,
+                anyhow::Error::from(error)
+            ))
+        };
+        let response = self.request(call).send().await.map_err(unreachable)?;
+        let status = response.status();
+        let body = response.bytes().await.map_err(unreachable)?;
+        if status.is_success() {
+            return serde_json::from_slice(&body).map_err(|error| {
+                Status::internal(format!("unexpected response from {}: {error}", self.url))
+            });
+        }
+        let Ok(ErrorDocument { error }) = serde_json::from_slice(&body) else {
+            return Err(Status::internal(format!(
+                "{} is not a GlideFS server: {status}",
+                self.url
+            )));
+        };
+        let code = match error.kind.as_str() {
+            // An older server lacks the route, which must not look like a deleted volume.
+            "not_found" if error.message.starts_with("no route") => Code::Internal,
+            "not_found" => Code::NotFound,
+            "invalid" => Code::InvalidArgument,
+            "conflict" => Code::FailedPrecondition,
+            "unavailable" | "busy" => Code::Unavailable,
+            _ => Code::Internal,
+        };
+        Err(Status::new(
+            code,
+            format!("node {}: {}", self.node, error.message),
+        ))
+    }
+
+    /// Whether anything responds at the server's address, even with an error.
+    pub(crate) async fn is_reachable(&self) -> bool {
+        for _ in 0..PROBES_MAX {
+            if self
+                .request(server::status())
+                .timeout(CONNECT_WAIT_MAX)
+                .send()
+                .await
+                .is_ok()
+            {
+                return true;
+            }
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+        false
+    }
+
+    /// `None` if the export does not exist.
+    pub(crate) async fn root(&self, export: &str) -> Result<Option<RootDocument>> {
+        optional(self.send(Export::named(export).root()).await)
+    }
+
+    /// Runs a call that opens the export. Writes that this node could not publish before it was fenced would block that, so
+    /// they are dropped if none of them was flushed.
+    pub(crate) async fn open<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        call: impl Fn(Export<'_>) -> Call<T>,
+    ) -> Result<T> {
+        let export = Export::named(name);
+        let refusal = match self.send(call(export)).await {
+            Err(refusal) if refusal.code() == Code::FailedPrecondition => refusal,
+            outcome => return outcome,
+        };
+        let salvage = self.send(server::salvage()).await?;
+        if !salvage
+            .iter()
+            .any(|it| it.export == name && it.damage.is_none())
+            || self.send(export.durability()).await?.durability == DurabilityLevel::Local
+        {
+            return Err(refusal);
+        }
+        tracing::warn!(
+            export = name,
+            node = self.node,
+            "dropping unflushed writes from before the node was fenced"
+        );
+        self.send(export.delete(&DeleteQuery {
+            accept_loss: true,
+            ..DeleteQuery::default()
+        }))
+        .await?;
+        self.send(call(export)).await
+    }
+
+    fn request<T>(&self, call: Call<T>) -> reqwest::RequestBuilder {
+        let request = self.client.request(
+            call.method,
+            format!("{}{}", self.url.origin().ascii_serialization(), call.path),
+        );
+        request.body(call.body.map(|it| it.to_string()).unwrap_or_default())
+    }
+}
+
+/// Turns "not found" into `None`.
+pub(crate) fn optional<T>(outcome: Result<T>) -> Result<Option<T>> {
+    match outcome {
+        Err(error) if error.code() == Code::NotFound => Ok(None),
+        outcome => outcome.map(Some),
+    }
+}

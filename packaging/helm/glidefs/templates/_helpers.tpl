@@ -1,0 +1,55 @@
+{{- define "glidefs.apiSecret" -}}
+{{ .Values.api.secret | default "glidefs-api" | quote }}
+{{- end }}
+
+{{/* A TOML string in which GlideFS expands no variable. */}}
+{{- define "glidefs.text" -}}
+{{ . | toString | replace "$" "$$" | toJson }}
+{{- end }}
+
+{{- define "glidefs.config" -}}
+cache.dir = "/var/lib/glidefs"
+cache.disk_size = {{ include "glidefs.text" .Values.cache.size }}
+storage.url = {{ include "glidefs.text" (required "set storage.url, such as s3://my-bucket/cluster-a" .Values.storage.url) }}
+{{- if .Values.storage.encrypted }}
+storage.encryption_password = "${GLIDEFS_PASSWORD}"
+{{- end }}
+{{- with .Values.storage.endpoint }}
+aws.endpoint = {{ include "glidefs.text" . }}
+aws.allow_http = {{ hasPrefix "http://" . }}
+{{- end }}
+{{- with .Values.storage.region }}
+aws.region = {{ include "glidefs.text" . }}
+{{- end }}
+servers.nbd.unix_socket = "/run/glidefs/nbd.sock"
+servers.api.address = {{ include "glidefs.text" (printf "%s:%d" .Values.api.listen (int .Values.api.port)) }}
+servers.api.advertised_host = "${GLIDEFS_NODE_ID}"
+servers.api.token = "${GLIDEFS_API_TOKEN}"
+servers.api.tls.certificate_file = "/run/secrets/glidefs/tls.crt"
+servers.api.tls.key_file = "/run/secrets/glidefs/tls.key"
+{{ .Values.extraConfig }}
+{{- end }}
+
+{{/* The settings that every pod shares. */}}
+{{- define "glidefs.pod" -}}
+hostNetwork: true
+dnsPolicy: ClusterFirstWithHostNet
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+{{- end }}
+
+{{/* The settings of a container that runs or calls the node's server. */}}
+{{- define "glidefs.container" -}}
+image: {{ required "set image to the one that scripts/package built" .Values.image | quote }}
+imagePullPolicy: {{ .Values.imagePullPolicy }}
+env:
+  - {name: GLIDEFS_NODE_ID, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+  - {name: GLIDEFS_API, value: "https://127.0.0.1:{{ int .Values.api.port }}"}
+  - {name: GLIDEFS_API_TOKEN, valueFrom: {secretKeyRef: {name: {{ include "glidefs.apiSecret" . }}, key: token}}}
+  - {name: GLIDEFS_API_CA_FILE, value: /run/secrets/glidefs/ca.crt}
+{{- end }}
+
+{{- define "glidefs.hasSnapshots" -}}
+{{ if .Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1" }}true{{ end }}
+{{- end }}

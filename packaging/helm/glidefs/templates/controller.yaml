@@ -1,0 +1,53 @@
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: glidefs-controller, namespace: {{ .Release.Namespace | quote }}}
+spec:
+  replicas: {{ int .Values.controller.replicas }}
+  selector: {matchLabels: {app.kubernetes.io/name: glidefs, app.kubernetes.io/component: controller}}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: glidefs, app.kubernetes.io/component: controller}
+    spec:
+      {{- include "glidefs.pod" . | nindent 6 }}
+      serviceAccountName: glidefs-controller
+      priorityClassName: system-cluster-critical
+      # A replica on another node can fence this one.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app.kubernetes.io/name: glidefs, app.kubernetes.io/component: controller}}
+      securityContext: {runAsUser: 65534, runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
+      containers:
+        - name: plugin
+          {{- include "glidefs.container" . | nindent 10 }}
+          command: [glidefs-csi, --services=controller, --endpoint=/csi/csi.sock]
+          securityContext: &restricted {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          volumeMounts:
+            - {name: api, mountPath: /run/secrets/glidefs, readOnly: true}
+            - {name: socket, mountPath: /csi}
+        {{- range $name, $image := .Values.controller.sidecars }}
+        {{- if or (ne $name "snapshotter") (include "glidefs.hasSnapshots" $) }}
+        - name: {{ $name }}
+          image: {{ quote $image }}
+          args:
+            - --csi-address=/csi/csi.sock
+            - --leader-election
+            - --timeout=120s
+            - --kube-api-qps=50
+            - --kube-api-burst=100
+            {{- if eq $name "provisioner" }}
+            # Kubernetes applies a pod's fsGroup only to a volume that names its filesystem.
+            - --default-fstype=ext4
+            {{- else if eq $name "resizer" }}
+            - --handle-volume-inuse-error=false
+            {{- else }}
+            - --worker-threads=100
+            {{- end }}
+          securityContext: *restricted
+          volumeMounts: [{name: socket, mountPath: /csi}]
+        {{- end }}
+        {{- end }}
+      volumes:
+        - {name: api, secret: {secretName: {{ include "glidefs.apiSecret" . }}, items: [{key: ca.crt, path: ca.crt}]}}
+        - {name: socket, emptyDir: {}}

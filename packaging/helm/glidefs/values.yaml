@@ -1,0 +1,64 @@
+# The image that scripts/package builds. Required.
+image: ""
+imagePullPolicy: IfNotPresent
+imagePullSecrets: []
+
+storage:
+  # Such as s3://my-bucket/cluster-a. Required. Give each cluster its own prefix.
+  url: ""
+  # For a store other than Amazon S3. An http:// endpoint is allowed if you name one.
+  endpoint: ""
+  region: ""
+  # A Secret whose keys become the server's environment: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  # Leave it empty to use the node's role, or a role from serviceAccountAnnotations.
+  secret: ""
+  # Encrypts all data with the key GLIDEFS_PASSWORD of that Secret. Set it before the first volume exists.
+  encrypted: false
+
+cache:
+  # A directory on each node's local SSD. It holds the only copy of unpublished writes, so it must outlive the pod.
+  hostPath: /var/lib/glidefs
+  size: 10GiB
+
+api:
+  # Each server listens on its node's network, with TLS and a token. Use "[::]" for IPv6.
+  listen: 0.0.0.0
+  port: 10810
+  # A Secret with the keys token, ca.crt, tls.crt and tls.key. By default the chart creates one and keeps it across
+  # upgrades. Tools that only render the chart, such as Argo CD, cannot keep it, and need their own.
+  secret: ""
+
+# Time for a stopping server to publish its writes. After a timeout they stay in the cache, and the next pod publishes them.
+drainSeconds: 900
+# Further lines of glidefs.toml, with dotted keys, such as `servers.nbd.sync_delay_ms = 2000`.
+extraConfig: ""
+kubeletDir: /var/lib/kubelet
+# Volumes per node; 0 for no limit.
+maxVolumes: 0
+
+# Both apply to the controller too, which uses the server on its own node.
+nodeSelector: {kubernetes.io/os: linux}
+tolerations: []
+
+serviceAccountAnnotations: {}
+# Leave out a memory limit for the server, or make it generous: the limit also covers its page cache.
+serverResources:
+  requests: {cpu: 250m, memory: 512Mi}
+
+storageClasses:
+  # fsync waits for the store, so flushed writes survive the loss of a node.
+  glidefs:
+    isDefault: false
+    parameters: {durability: store}
+  # fsync waits only for the node's SSD. A lost node takes its last seconds of writes with it.
+  glidefs-local-flush:
+    parameters: {durability: local}
+
+controller:
+  replicas: 2
+  sidecars:
+    provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
+    attacher: registry.k8s.io/sig-storage/csi-attacher:v4.12.0
+    resizer: registry.k8s.io/sig-storage/csi-resizer:v2.2.0
+    # Runs only in a cluster that has the VolumeSnapshot API.
+    snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0

@@ -1,0 +1,168 @@
+# Runs the GlideFS server and its CSI plugin on every client. Each client needs the raw_exec driver, the nbd kernel module,
+# e2fsprogs, xfsprogs, and the programs glidefs and glidefs-csi. Store the secrets first:
+#
+#   nomad var put nomad/jobs/glidefs GLIDEFS_API_TOKEN=... AWS_ACCESS_KEY_ID=... AWS_SECRET_ACCESS_KEY=...
+#
+# Every item becomes an environment variable. Add GLIDEFS_PASSWORD to encrypt the data.
+
+variable "store_url" {
+  description = "Such as s3://my-bucket/cluster-a"
+  type        = string
+}
+
+variable "endpoint" {
+  description = "For a store other than Amazon S3"
+  default     = ""
+}
+
+variable "region" {
+  default = "us-east-1"
+}
+
+variable "bin_dir" {
+  default = "/usr/local/bin"
+}
+
+variable "nomad_data_dir" {
+  description = "The clients' data_dir. raw_exec mounts nothing, so the plugin uses Nomad's own paths"
+  default     = "/opt/nomad/data"
+}
+
+variable "cache_dir" {
+  description = "On a local SSD. It holds the only copy of unpublished writes, so it must outlive the allocation"
+  default     = "/var/lib/glidefs"
+}
+
+variable "cache_size" {
+  default = "10GiB"
+}
+
+variable "memory_mb" {
+  description = "The server's memory limit, which also covers its page cache"
+  default     = 2048
+}
+
+variable "port" {
+  default = 10810
+}
+
+variable "drain_time" {
+  description = "Time for a stopping server to publish its writes. Raise the clients' max_kill_timeout to match"
+  default     = "15m"
+}
+
+locals {
+  environment = <<-END
+    {{ with nomadVar "nomad/jobs/glidefs" }}{{ range .Tuples }}{{ .K }}={{ .V | toJSON }}
+    {{ end }}{{ end }}
+  END
+}
+
+job "glidefs" {
+  type = "system"
+  # Workloads must not preempt their own storage.
+  priority = 90
+
+  update {
+    max_parallel = 1
+  }
+
+  group "node" {
+    network {
+      port "api" {
+        static = var.port
+      }
+    }
+
+    # I/O waits while the server is down, so never give up on it.
+    restart {
+      attempts = 100
+      interval = "5m"
+      delay    = "1s"
+      mode     = "delay"
+    }
+
+    task "server" {
+      driver       = "raw_exec"
+      kill_signal  = "SIGTERM"
+      kill_timeout = var.drain_time
+
+      config {
+        command = "${var.bin_dir}/glidefs"
+        args    = ["run", "--config", "${NOMAD_TASK_DIR}/glidefs.toml"]
+      }
+
+      env {
+        STORE_URL  = var.store_url
+        ENDPOINT   = var.endpoint
+        AWS_REGION = var.region
+        CACHE_DIR  = var.cache_dir
+        CACHE_SIZE = var.cache_size
+      }
+
+      template {
+        data        = local.environment
+        destination = "secrets/environment"
+        env         = true
+      }
+
+      template {
+        destination = "local/glidefs.toml"
+        data        = <<-END
+          cache.dir = "$${CACHE_DIR}"
+          cache.disk_size = "$${CACHE_SIZE}"
+          storage.url = "$${STORE_URL}"
+          {{ with nomadVar "nomad/jobs/glidefs" }}{{ if .GLIDEFS_PASSWORD }}
+          storage.encryption_password = "$${GLIDEFS_PASSWORD}"
+          {{ end }}{{ end }}
+          {{ if env "ENDPOINT" }}
+          aws.endpoint = "$${ENDPOINT}"
+          aws.allow_http = {{ env "ENDPOINT" | regexMatch "^http://" }}
+          {{ end }}
+          servers.nbd.unix_socket = "/run/glidefs-nomad/nbd.sock"
+          servers.api.address = "$${NOMAD_ADDR_api}"
+          servers.api.advertised_host = "$${NOMAD_IP_api}"
+          servers.api.token = "$${GLIDEFS_API_TOKEN}"
+        END
+      }
+
+      resources {
+        cpu    = 500
+        memory = var.memory_mb
+      }
+    }
+
+    task "plugin" {
+      driver = "raw_exec"
+
+      config {
+        command = "${var.bin_dir}/glidefs-csi"
+        args    = ["--nbd", "/run/glidefs-nomad/nbd.sock", "--api", "http://${NOMAD_ADDR_api}", "--node-id", "${NOMAD_IP_api}"]
+      }
+
+      env {
+        # Formatting needs a sparse file on a disk.
+        TMPDIR = "${NOMAD_TASK_DIR}"
+      }
+
+      template {
+        data        = "{{ with nomadVar \"nomad/jobs/glidefs\" }}GLIDEFS_API_TOKEN={{ .GLIDEFS_API_TOKEN | toJSON }}{{ end }}"
+        destination = "secrets/environment"
+        env         = true
+      }
+
+      csi_plugin {
+        id                     = "glidefs"
+        type                   = "monolith"
+        mount_dir              = "/csi"
+        stage_publish_base_dir = "${var.nomad_data_dir}/client/csi/monolith/glidefs"
+        health_timeout         = "10m"
+      }
+
+      resources {
+        cpu    = 100
+        memory = 512
+      }
+    }
+  }
+}

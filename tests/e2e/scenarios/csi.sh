@@ -1,0 +1,380 @@
+#!/usr/bin/env bash
+# Calls the CSI driver over its socket, as an orchestrator would. The nodes run the files of the container image.
+#
+#   csi.sh short    one node: a volume's life, and devices that outlive their processes
+#   csi.sh          also a second node, node loss, interrupted calls, and faults that other drivers have had
+# shellcheck disable=SC2016 # The guests expand these variables.
+# shellcheck source=tests/e2e/scenarios/csi-nodes.sh
+. "$(dirname "$0")/csi-nodes.sh"
+
+MIB=$((1 << 20))
+EXT4='{"mount": {"fs_type": "ext4"}, "access": {"mode": "SINGLE_NODE_WRITER"}}'
+XFS=${EXT4/ext4/xfs}
+BLOCK='{"block": {}, "access": {"mode": "SINGLE_NODE_WRITER"}}'
+reader() { echo "${1/SINGLE_NODE_WRITER/MULTI_NODE_READER_ONLY}"; }
+
+plugin() { csi "192.0.2.$1:7000" "${@:2}"; }
+start_server() { node "$1" 'glidefs run -c /opt/n$N.toml >/dev/console 2>&1 & echo $! >/run/server.pid'; }
+start_plugin() {
+    node "$1" "GLIDEFS_API_TOKEN=$GLIDEFS_API_TOKEN"' glidefs-csi --endpoint /run/csi.sock --nbd /var/lib/glidefs/nbd.sock \
+        --node-id 192.0.2.$N --api http://192.0.2.$N:'$PORT' >/dev/console 2>&1 & echo $! >/run/plugin.pid'
+}
+is_ready() { eventually json_matches .ready.value plugin "$1" Probe; }
+# signal N SIGNAL NAME: returns once the process has exited.
+signal() { node "$1" "pid=\$(cat /run/$3.pid); kill -$2 \$pid; while grep -qs '^State:.[^Z]' /proc/\$pid/status; do sleep 0.1; done"; }
+start() {
+    eventually node "$1" true
+    start_server "$1"
+    start_plugin "$1"
+    is_ready "$1"
+}
+
+# create NAME MIB CAPABILITY [FIELD]: the volume's ID is csi-NAME.
+create() { controller CreateVolume '{"name": "'"$1"'", "capacity": {"required_bytes": '$(($2 * MIB))'}, "capabilities": ['"$3]${4:+, $4}}"; }
+from_snapshot() { echo '"origin": {"snapshot": {"snapshot_id": "csisnap-'"$1"'"}}'; }
+from_volume() { echo '"origin": {"volume": {"volume_id": "csi-'"$1"'"}}'; }
+snapshot() { controller CreateSnapshot '{"source_volume_id": "csi-'"$1"'", "name": "'"$2"'"}'; }
+delete() { controller DeleteVolume '{"volume_id": "csi-'"$1"'"}'; }
+expand() { controller ControllerExpandVolume '{"volume_id": "csi-'"$1"'", "capacity": {"required_bytes": '$(($2 * MIB))'}}'; }
+# These take N NAME [CAPABILITY [FIELD]]. The workload's path is /pods/NAME.
+attach() { controller ControllerPublishVolume '{"volume_id": "csi-'"$2"'", "node_id": "192.0.2.'"$1"'", "capability": '"$3}"; }
+detach() { controller ControllerUnpublishVolume '{"volume_id": "csi-'"$2"'", "node_id": "192.0.2.'"$1"'"}'; }
+stage() { plugin "$1" NodeStageVolume '{"volume_id": "csi-'"$2"'", "staging_path": "/staging/'"$2"'", "capability": '"$3${4:+, $4}}"; }
+unstage() { plugin "$1" NodeUnstageVolume '{"volume_id": "csi-'"$2"'", "path": "/staging/'"$2"'"}'; }
+publish() {
+    plugin "$1" NodePublishVolume '{"volume_id": "csi-'"$2"'", "staging_path": "/staging/'"$2"'", "target_path": "/pods/'"$2"'", "capability": '"$3${4:+, $4}}"
+}
+at_pod() { plugin "$2" "$1" '{"volume_id": "csi-'"$3"'", "path": "/pods/'"$3"'"}'; }
+use() { attach "$@" && stage "$@" && publish "${@:1:3}"; }
+leave() { at_pod NodeUnpublishVolume "$@" && unstage "$@" && detach "$@"; }
+devices() { node "$1" 'ls /sys/block/nbd*/pid /run/glidefs-csi/* 2>/dev/null | wc -l'; }
+api() { curl -fsS -H "Authorization: Bearer $GLIDEFS_API_TOKEN" "$GLIDEFS_API/api/exports/csi-$1"; }
+has_mib() { json_matches "(.usage[0].total | tonumber) > $3 * $MIB and .condition.message == \"healthy\"" at_pod NodeGetVolumeStats "$1" "$2"; }
+
+# start_writer N FILE
+start_writer() { node "$1" "sh -c '$WRITER' writer $2 >/run/writer 2>&1 & echo \$! >/run/writer.pid"; }
+writer() { node "$1" 'tail -n 1 /run/writer'; }
+
+check_lifecycle() {
+    refuses 'INVALID_ARGUMENT: unknown parameter `durabilty`' create db 64 "$EXT4" '"parameters": {"durabilty": "local"}'
+    refuses 'only one node' create db 64 "${EXT4/SINGLE_NODE_WRITER/MULTI_NODE_MULTI_WRITER}"
+    for _ in 1 2; do
+        json_matches '.volume.volume_id == "csi-db"' create db 64 "$EXT4"
+        use 1 db "$EXT4" '"context": {"iopsMax": "5k"}'
+    done
+    refuses ALREADY_EXISTS create db 128 "$EXT4"
+    json_matches '.durability == "store"' api db/durability
+    json_matches '.limits.iops_max == 5000' api db
+    refuses 'in use on node 192.0.2.1' delete db
+
+    step 'a workload sees no error while the plugin and the server are killed'
+    start_writer 1 /pods/db/records
+    advances writer 1
+    signal 1 KILL plugin
+    advances writer 1
+    signal 1 KILL server
+    start_plugin 1
+    eventually json_matches '.condition.message | contains("waiting")' at_pod NodeGetVolumeStats 1 db
+    start_server 1
+    advances writer 1
+
+    step 'expansion, and a snapshot that outlives its volume'
+    expand db 256
+    at_pod NodeExpandVolume 1 db
+    has_mib 1 db 200
+    records=$(writer 1)
+    json_matches .snapshot.ready snapshot db first
+    signal 1 KILL writer
+    for _ in 1 2; do leave 1 db; done
+    json_matches '.owner_host == null' api db/root
+    for _ in 1 2; do delete db; done
+    create restored 512 "$EXT4" "$(from_snapshot first)"
+    use 1 restored "$EXT4"
+    has_records <(node 1 'cat /pods/restored/records') "$records"
+    has_mib 1 restored 400
+    leave 1 restored
+    prints 0 devices 1
+}
+
+# start_device COMMAND: runs `glidefs attach` or `glidefs ublk`, and prints its JSON.
+start_device() {
+    node 1 ": >/run/device; glidefs $1 --json -c /opt/n1.toml plain >/run/device 2>/dev/console & echo \$! >/run/device.pid
+        until grep -q } /run/device; do kill -0 \$!; sleep 0.1; done; cat /run/device"
+}
+
+check_adoption() {
+    local command device
+    glidefs export create plain 0.0625
+    for command in attach ublk; do
+        step "a new \`glidefs $command\` adopts the device"
+        glidefs export detach plain
+        device=$(start_device "$command" | jq -r .device)
+        node 1 "mkfs.ext4 -q -F $device; mkdir -p /mnt; mount $device /mnt"
+        start_writer 1 /mnt/records
+        advances writer 1
+        signal 1 KILL device
+        signal 1 TERM server
+        json_matches ".adopted and .device == \"$device\"" start_device "$command"
+        start_server 1
+        advances writer 1
+        signal 1 KILL writer
+        node 1 "umount /mnt; e2fsck -fn $device >/dev/null"
+
+        step 'but not after another node has written'
+        signal 1 KILL device
+        signal 1 TERM server
+        qemu-io -f raw -c 'write 32M 4k' "nbd+unix:///plain?socket=$WORK/n0/nbd.sock" >/dev/null
+        glidefs export detach plain
+        start_server 1
+        is_ready 1
+        refuses 'changed, fenced or deleted' node 1 "glidefs $command -c /opt/n1.toml plain"
+        eventually prints 0 node 1 'ls /sys/block/nbd*/pid /dev/ublk[bc][0-9]* /run/glidefs-devices/* 2>/dev/null | wc -l'
+        glidefs export detach plain --api "http://192.0.2.1:$PORT"
+    done
+}
+
+check_filesystems() {
+    step 'XFS clones mount beside their source, and grow'
+    refuses OUT_OF_RANGE controller CreateVolume '{"name": "x", "capacity": {"limit_bytes": '$((200 * MIB))'}, "capabilities": ['"$XFS]}"
+    create x 200 "$XFS"
+    use 1 x "$XFS"
+    node 1 'echo data >/pods/x/file; sync /pods/x/file'
+    create x2 1024 "$XFS" "$(from_volume x)"
+    use 1 x2 "$XFS"
+    prints data node 1 'cat /pods/x2/file'
+    has_mib 1 x2 900
+
+    step 'a filesystem that has shut down is reported, unmounted and recovered'
+    node 1 'xfs_io -x -c "shutdown -f" /pods/x'
+    json_matches .condition.abnormal at_pod NodeGetVolumeStats 1 x
+    for _ in 1 2; do leave 1 x; done
+    refuses 'holds xfs, not ext4' use 1 x "$EXT4"
+    use 1 x "$XFS"
+    prints data node 1 'cat /pods/x/file'
+
+    step 'a device number that another volume has taken'
+    signal 1 KILL plugin
+    node 1 'umount /pods/x /staging/x; nbd-client -d /dev/nbd$(sed -n "s/.*index.:\([0-9]*\).*/\1/p" /run/glidefs-csi/csi-x+*)'
+    start_plugin 1
+    is_ready 1
+    create other 64 "$EXT4"
+    use 1 other "$EXT4"
+    refuses 'not staged' publish 1 x "$XFS"
+    leave 1 x
+    node 1 'echo other >/pods/other/file; sync /pods/other/file'
+    leave 1 other
+    leave 1 x2
+
+    step 'ext4 with recorded errors is repaired before it grows'
+    use 1 other "$BLOCK"
+    node 1 'debugfs -w -R "ssv state 3" /pods/other'
+    refuses 'cannot be published read-only' publish 1 other "$BLOCK" '"readonly": true'
+    leave 1 other
+    expand other 256
+    use 1 other "$EXT4"
+    has_mib 1 other 200
+    prints other node 1 'cat /pods/other/file'
+    leave 1 other
+    prints 0 devices 1
+}
+
+check_formatting() {
+    step 'data without a filesystem is not formatted'
+    create raw 64 "$BLOCK"
+    use 1 raw "$BLOCK"
+    node 1 'echo precious | dd of=/pods/raw bs=1M seek=40 conv=fsync'
+    leave 1 raw
+    refuses 'has data but no filesystem' use 1 raw "$EXT4"
+    json_matches '.owner_host == null' api raw/root
+
+    step 'nor is a volume that cannot be read'
+    create unread 64 "$EXT4"
+    use 1 unread "$EXT4"
+    node 1 'echo data >/pods/unread/file'
+    leave 1 unread
+    mkdir hidden
+    find store/nbd/csi-unread -mindepth 1 -maxdepth 1 ! -name root -exec mv -t hidden {} +
+    refuses 'node 192.0.2.2' use 2 unread "$EXT4"
+    cp -a hidden/. store/nbd/csi-unread/
+    eventually use 2 unread "$EXT4"
+    prints data node 2 'cat /pods/unread/file'
+    leave 2 unread
+
+    step 'a format that the node did not survive is repeated'
+    create torn 64 "$BLOCK"
+    use 1 torn "$BLOCK"
+    node 1 'yes "glidefs-csi: unfinished format." | head -c 4096 >/tmp/torn; head -c 1000000 /dev/urandom >>/tmp/torn; dd if=/tmp/torn of=/pods/torn bs=1M conv=fsync'
+    leave 1 torn
+    create torn2 64 "$BLOCK" "$(from_volume torn)"
+    use 1 torn "$EXT4"
+    leave 1 torn
+    use 1 torn "$BLOCK"
+    node 1 'e2fsck -fn /pods/torn'
+    use 1 torn2 "$BLOCK"
+    node 1 'cmp -n 2000000 /pods/torn2 /dev/zero'
+    leave 1 torn
+    leave 1 torn2
+}
+
+check_readers() {
+    local capability node
+    for capability in "$EXT4" "$XFS"; do
+        step 'two nodes read a snapshot whose journal needs recovery'
+        create shared 300 "$capability"
+        use 1 shared "$capability"
+        node 1 'echo data >/pods/shared/file; sync /pods/shared/file'
+        snapshot shared dirty
+        create copy 400 "$(reader "$capability")" "$(from_snapshot dirty)"
+        for node in 1 2; do
+            use "$node" copy "$(reader "$capability")"
+            prints data node "$node" 'cat /pods/copy/file'
+            refuses 'Read-only' node "$node" 'touch /pods/copy/file'
+        done
+        for node in 1 2; do leave "$node" copy; done
+        leave 1 shared
+        delete shared
+        delete copy
+        controller DeleteSnapshot '{"snapshot_id": "csisnap-dirty"}'
+    done
+    lacks csiread glidefs export list --all
+
+    step 'a snapshot and a reader have writes that were acknowledged, but not flushed'
+    create live 16 "$BLOCK"
+    use 1 live "$BLOCK"
+    snapshot live before
+    node 1 'yes | dd of=/pods/live bs=4096 seek=256 count=2 iflag=fullblock oflag=direct'
+    snapshot live after
+    json_matches '.ranges == [{"offset": 1048576, "length": 8192, "zero": false}]' glidefs diff --json csisnap-before@csi csisnap-after@csi
+    use 2 live "$(reader "$BLOCK")"
+    prints y node 2 'dd if=/pods/live bs=4096 skip=256 count=1 2>/dev/null | head -n 1'
+    refuses 'not permitted' node 2 'echo no | dd of=/pods/live'
+    leave 2 live
+    leave 1 live
+}
+
+check_failover() {
+    create moved 64 "$EXT4"
+    use 1 moved "$EXT4"
+    start_writer 1 /pods/moved/records
+    advances writer 1
+    step 'a second writer is refused'
+    refuses 'can have only one writer' attach 2 moved "$EXT4"
+    refuses FAILED_PRECONDITION stage 2 moved "$EXT4"
+
+    step 'a node whose orchestrator agent has died is fenced'
+    detach 1 moved
+    eventually prints ERROR writer 1
+    records=$(node 1 'grep -x "[0-9]*" /run/writer | tail -n 1')
+    json_matches .condition.abnormal at_pod NodeGetVolumeStats 1 moved
+    use 2 moved "$EXT4"
+    has_records <(node 2 'cat /pods/moved/records') "$records"
+    leave 1 moved
+
+    step 'so is one that is cut off, and it cannot write after it returns'
+    start_writer 2 /pods/moved/records
+    advances writer 2
+    records=$(writer 2)
+    ip link set tap2 nomaster
+    detach 2 moved
+    use 1 moved "$EXT4"
+    has_records <(node 1 'cat /pods/moved/records') "$records"
+    node 1 'echo newer >/pods/moved/file'
+    leave 1 moved
+    ip link set tap2 master lan
+    signal 2 KILL server
+    start_server 2
+    eventually prints ERROR writer 2
+    json_matches '.condition.message | contains("fenced")' at_pod NodeGetVolumeStats 2 moved
+    refuses 'stop the workloads' stage 2 moved "$EXT4"
+    leave 2 moved
+    use 2 moved "$EXT4"
+    prints newer node 2 'cat /pods/moved/file'
+
+    step 'the next node fences a destroyed one'
+    start_writer 2 /pods/moved/more
+    advances writer 2
+    records=$(writer 2)
+    destroy 2
+    refuses 'UNAVAILABLE' snapshot moved unknown
+    use 1 moved "$EXT4"
+    has_records <(node 1 'cat /pods/moved/more') "$records"
+    leave 1 moved
+    prints 0 devices 1
+}
+
+# Kills the controller at a later moment of the call each time, until the call completes.
+interrupted() {
+    local tenths caller
+    for ((tenths = 2; tenths <= 100; tenths += 2)); do
+        "$@" &>/dev/null &
+        caller=$!
+        sleep "$((tenths / 10)).$((tenths % 10))"
+        kill -KILL "$CONTROLLER"
+        wait "$CONTROLLER" 2>/dev/null || true
+        start_controller_plugin
+        if wait "$caller"; then return; fi
+    done
+    fail "$* never completed"
+}
+
+check_interruptions() {
+    interrupted create cut 64 "$EXT4"
+    attach 1 cut "$EXT4"
+    for seconds in 0.5 1 1.5 2 3; do
+        stage 1 cut "$EXT4" &>/dev/null &
+        sleep "$seconds"
+        signal 1 KILL plugin
+        start_plugin 1
+        is_ready 1
+    done
+    use 1 cut "$EXT4"
+    node 1 'echo data >/pods/cut/file; sync /pods/cut/file'
+    interrupted snapshot cut cut
+    interrupted create larger 256 "$EXT4" "$(from_snapshot cut)"
+    interrupted expand larger 512
+    leave 1 cut
+    interrupted delete cut
+    use 1 larger "$EXT4"
+    prints data node 1 'cat /pods/larger/file'
+    has_mib 1 larger 400
+    leave 1 larger
+    prints 0 devices 1
+}
+
+# More devices than the kernel creates at first, and than fit into a subscriber's netlink buffer when all lose their server.
+check_many() {
+    local count=${VOLUMES:-120} number
+    export -f csi controller plugin create attach stage unstage
+    export WORK MIB BLOCK
+    each() { seq "$count" | xargs -P 16 -I{} bash -ec "$1" >/dev/null; }
+    each 'create many{} 1 "$BLOCK"; attach 1 many{} "$BLOCK"; stage 1 many{} "$BLOCK"'
+    json_matches "[.entries[].volume.volume_id | select(startswith(\"csi-many\"))] | length == $count" controller ListVolumes
+    for number in 1 2; do
+        step "$count devices survive a restart"
+        ((number == 1)) || signal 1 KILL plugin
+        signal 1 KILL server
+        start_server 1
+        ((number == 1)) || start_plugin 1
+        node 1 'for device in /staging/many*/device; do dd if=$device of=/dev/null bs=4096 count=1 iflag=direct 2>/dev/null; done'
+    done
+    each 'unstage 1 many{}'
+    prints 0 devices 1
+}
+
+"$SOURCE/scripts/container-image" "$BIN" --root files
+add_program socat xfs_io debugfs nbd-client
+mkdir files/{pods,staging}
+for node in 1 2; do server_config "192.0.2.$node" /var/lib/glidefs >"files/opt/n$node.toml"; done
+echo 'socat TCP-LISTEN:7000,fork,backlog=64 UNIX-CONNECT:/run/csi.sock 2>/dev/null' >files/opt/socket.start
+boot 1
+[[ ${1:-} == short ]] || boot 2
+start_controller
+start 1
+# The calls print their responses.
+exec >calls.log
+if [[ ${1:-} == short ]]; then
+    run_steps lifecycle adoption
+else
+    start 2
+    run_steps filesystems formatting readers interruptions many failover
+fi
