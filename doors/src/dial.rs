@@ -100,6 +100,13 @@ impl Dialer {
 
     /// Returns `None` if the session is stale.
     fn attempt(&self) -> Result<Option<(UnixStream, Found)>, OpenError> {
+        if self
+            .record
+            .as_ref()
+            .is_some_and(|it| lock(it).contents.is_stale)
+        {
+            return Ok(None);
+        }
         let stream = UnixStream::connect(&self.source.server)?;
         // A starting server accepts connections before it serves them, which must not block a shutdown.
         let mut greeting = [PollFd::new(&stream, PollFlags::IN)];
@@ -114,13 +121,14 @@ impl Dialer {
             return Ok(Some((stream, found)));
         };
         let mut session = lock(record).session();
-        let Some(found) = wire::resume(&stream, &self.source.export, &mut session)? else {
-            return Ok(None);
+        let found = wire::resume(&stream, &self.source.export, &mut session)?;
+        let saved = match found {
+            Some(found) => lock(record).connected(session, found),
+            None => lock(record).refused(),
         };
-        let saved = lock(record).connected(session, found);
         saved.map_err(|error| {
             OpenError::Refused(format!("cannot write the device record: {error}"))
         })?;
-        Ok(Some((stream, found)))
+        Ok(found.map(|found| (stream, found)))
     }
 }

@@ -29,10 +29,17 @@ use crate::link::{self, lock};
 use crate::record::{self, Driver, Record};
 use crate::{ServeError, Source, growth};
 use control::Kernel;
-use netlink::{Address, Device};
+use netlink::{Address, Device, Timeouts};
 
 /// How long requests wait for a reconnect before they fail. The kernel's counter has 32 bits.
 const DEAD_SECONDS: u64 = 30 * 24 * 60 * 60;
+
+/// A resize waits for the device's requests, and blocks every reconnect on the host meanwhile. If the server dies just then,
+/// these timeouts end the deadlock by failing the requests of this one device.
+const WHILE_RESIZING: Timeouts = Timeouts {
+    dead_seconds: 30,
+    request_seconds: 120,
+};
 
 /// A connected NBD device.
 #[derive(Debug)]
@@ -73,6 +80,13 @@ impl Options {
             is_managed: false,
         }
     }
+
+    fn timeouts(&self) -> Timeouts {
+        Timeouts {
+            dead_seconds: DEAD_SECONDS,
+            request_seconds: self.request_seconds,
+        }
+    }
 }
 
 /// A handle that detaches the device from any thread.
@@ -102,6 +116,7 @@ pub struct Monitor {
     kernel: Kernel,
     index: u32,
     session: Option<u32>,
+    timeouts: Timeouts,
     condition: Arc<Mutex<Condition>>,
 }
 
@@ -179,8 +194,7 @@ impl KernelDevice {
         let device = Device {
             address: Address { index, session },
             found,
-            dead_seconds: DEAD_SECONDS,
-            request_seconds: options.request_seconds,
+            timeouts: options.timeouts(),
         };
         let index = kernel
             .connect(device, &stream)
@@ -242,6 +256,7 @@ impl KernelDevice {
             kernel,
             index,
             session: record.as_ref().map(|it| lock(it).contents.session),
+            timeouts: options.timeouts(),
             condition: Arc::new(Mutex::new(Condition::Connected)),
         };
         Self {
@@ -310,10 +325,11 @@ impl KernelDevice {
         {
             Ok(None) => {}
             Ok(Some(stream)) => {
+                control::discard_notifications(&self.events);
                 // On failure, the device was disconnected, which the next check detects, or the new socket died too.
                 match monitor
                     .kernel
-                    .reconnect(monitor.address(), DEAD_SECONDS, &stream)
+                    .reconnect(monitor.address(), monitor.timeouts, &stream)
                 {
                     Ok(()) => tracing::info!(export, "server reconnected"),
                     Err(error) => tracing::warn!(export, %error, "cannot reconnect the device"),
@@ -374,16 +390,30 @@ impl Monitor {
     }
 
     fn resize(&self, size_bytes: u64) -> io::Result<()> {
-        match size_bytes > self.size_bytes() {
-            true => self.kernel.resize(self.address(), size_bytes),
-            false => Ok(()),
+        if size_bytes <= self.size_bytes() {
+            return Ok(());
         }
+        // Wait for the connection and the store here, where that blocks no other device.
+        if let Ok(device) = std::fs::File::open(self.path()) {
+            device.sync_data()?;
+        }
+        self.kernel
+            .reconfigure(self.address(), None, WHILE_RESIZING)?;
+        self.kernel
+            .reconfigure(self.address(), Some(size_bytes), self.timeouts)
     }
 
     /// Only a new connection wakes the requests that wait for one. They fail once it dies, because they may no longer wait.
     fn fail_requests(&self) -> io::Result<()> {
         let (stream, _peer) = UnixStream::pair()?;
-        self.kernel.reconnect(self.address(), 0, &stream)?;
+        self.kernel.reconnect(
+            self.address(),
+            Timeouts {
+                dead_seconds: 0,
+                ..self.timeouts
+            },
+            &stream,
+        )?;
         (0..20).for_each(|_| link::pause());
         Ok(())
     }

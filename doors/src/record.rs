@@ -39,6 +39,8 @@ pub(crate) struct Contents {
     pub(crate) found: Found,
     pub(crate) session: u32,
     token: Vec<u8>,
+    /// The server has refused the session. That is final, even if it can no longer tell why.
+    pub(crate) is_stale: bool,
 }
 
 /// The locked record of one export.
@@ -119,6 +121,11 @@ impl Record {
             self.contents.found = found;
         }
         self.contents.token = session.token;
+        self.save()
+    }
+
+    pub(crate) fn refused(&mut self) -> io::Result<()> {
+        self.contents.is_stale = true;
         self.save()
     }
 

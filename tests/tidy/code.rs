@@ -250,7 +250,7 @@ const PURE: [&str; 10] = [
 ];
 
 /// Crates that a crate may depend on, of ours.
-const OURS: [(&str, &[&str]); 16] = [
+const OURS: [(&str, &[&str]); 17] = [
     ("world", &[]),
     ("blockcache", &["world"]),
     ("volume", &["world", "blockcache"]),
@@ -267,6 +267,7 @@ const OURS: [(&str, &[&str]); 16] = [
         ],
     ),
     ("glidefs/client", &[]),
+    ("glidefs/csi", &["glidefs-doors"]),
     ("guest", &[]),
     ("api", &["blixard-guest"]),
     (

@@ -10,7 +10,7 @@ use rustix::net::netlink::{GENERIC, SocketAddrNetlink};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
 use super::multicast;
-use super::netlink::{self, Address, Device, Family};
+use super::netlink::{self, Address, Device, Family, Timeouts};
 
 /// Larger than any netlink message read here.
 const MESSAGE_BYTES: usize = 8192;
@@ -42,19 +42,24 @@ impl Kernel {
     pub(super) fn reconnect(
         self,
         address: Address,
-        dead_seconds: u64,
+        timeouts: Timeouts,
         stream: &UnixStream,
     ) -> io::Result<()> {
         self.run(&netlink::reconnect(
             self.0,
             address,
-            dead_seconds,
+            timeouts,
             descriptor(stream)?,
         ))
     }
 
-    pub(super) fn resize(self, address: Address, size_bytes: u64) -> io::Result<()> {
-        self.run(&netlink::resize(self.0, address, size_bytes))
+    pub(super) fn reconfigure(
+        self,
+        address: Address,
+        size_bytes: Option<u64>,
+        timeouts: Timeouts,
+    ) -> io::Result<()> {
+        self.run(&netlink::reconfigure(self.0, address, size_bytes, timeouts))
     }
 
     pub(super) fn disconnect(self, index: u32) -> io::Result<()> {
@@ -81,6 +86,13 @@ impl Kernel {
     fn run(self, message: &[u8]) -> io::Result<()> {
         netlink::acknowledged(self.0, &ask(message)?)
     }
+}
+
+/// Empties the socket's queue. The kernel reports a further overflow only after that.
+pub(super) fn discard_notifications(events: &OwnedFd) {
+    while let Ok(_) | Err(Errno::NOBUFS) =
+        rustix::net::recv(events, &mut [0; 1][..], RecvFlags::DONTWAIT)
+    {}
 }
 
 fn descriptor(stream: &UnixStream) -> io::Result<u32> {

@@ -79,15 +79,31 @@ impl Address {
     }
 }
 
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timeouts {
+    /// How long requests wait for a reconnect before they fail.
+    pub(super) dead_seconds: u64,
+    /// Timeout after which a request is resent on a new connection. 0: only if its connection dies.
+    pub(super) request_seconds: u64,
+}
+
+impl Timeouts {
+    fn attributes(self) -> Vec<u8> {
+        [
+            (NBD_REQUEST_SECONDS, self.request_seconds),
+            (NBD_DEAD_CONNECTION_SECONDS, self.dead_seconds),
+        ]
+        .map(|(kind, seconds)| attribute(kind, &seconds.to_le_bytes()))
+        .concat()
+    }
+}
+
 /// A device's settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Device {
     pub(super) address: Address,
     pub(super) found: Found,
-    /// How long requests wait for a reconnect before they fail.
-    pub(super) dead_seconds: u64,
-    /// Timeout after which a request is resent on a new connection. 0: only if its connection dies.
-    pub(super) request_seconds: u64,
+    pub(super) timeouts: Timeouts,
 }
 
 /// Builds the family lookup request. [`family`] parses the reply.
@@ -125,11 +141,9 @@ pub(super) fn connect(family: Family, device: Device, socket: u32) -> Vec<u8> {
     let numbers = [
         (NBD_SIZE, device.found.size_bytes),
         (NBD_BLOCK_SIZE, BLOCK_BYTES),
-        (NBD_REQUEST_SECONDS, device.request_seconds),
         (NBD_SERVER_FLAGS, SERVER_DOES | read_only),
-        (NBD_DEAD_CONNECTION_SECONDS, device.dead_seconds),
     ];
-    let mut body = device.address.attributes();
+    let mut body = [device.address.attributes(), device.timeouts.attributes()].concat();
     for (kind, number) in numbers {
         body.extend_from_slice(&attribute(kind, &number.to_le_bytes()));
     }
@@ -137,25 +151,37 @@ pub(super) fn connect(family: Family, device: Device, socket: u32) -> Vec<u8> {
     message(family.id, NBD_CONNECT, NBD_VERSION, &body)
 }
 
-/// Replaces a device's connection if that is dead, and sets how long requests wait for the next one.
+/// Sets a device's timeouts, and replaces its connection if that is dead.
 pub(super) fn reconnect(
     family: Family,
     address: Address,
-    dead_seconds: u64,
+    timeouts: Timeouts,
     socket: u32,
 ) -> Vec<u8> {
     let body = [
         address.attributes(),
-        attribute(NBD_DEAD_CONNECTION_SECONDS, &dead_seconds.to_le_bytes()),
+        timeouts.attributes(),
         socket_list(socket),
     ];
     message(family.id, NBD_RECONFIGURE, NBD_VERSION, &body.concat())
 }
 
-pub(super) fn resize(family: Family, address: Address, size_bytes: u64) -> Vec<u8> {
-    let mut body = address.attributes();
-    body.extend_from_slice(&attribute(NBD_SIZE, &size_bytes.to_le_bytes()));
-    message(family.id, NBD_RECONFIGURE, NBD_VERSION, &body)
+/// The kernel applies the timeouts after the size.
+pub(super) fn reconfigure(
+    family: Family,
+    address: Address,
+    size_bytes: Option<u64>,
+    timeouts: Timeouts,
+) -> Vec<u8> {
+    let size = size_bytes
+        .map(|it| attribute(NBD_SIZE, &it.to_le_bytes()))
+        .unwrap_or_default();
+    message(
+        family.id,
+        NBD_RECONFIGURE,
+        NBD_VERSION,
+        &[address.attributes(), size, timeouts.attributes()].concat(),
+    )
 }
 
 pub(super) fn disconnect(family: Family, index: u32) -> Vec<u8> {
@@ -275,6 +301,10 @@ mod tests {
     use super::*;
 
     const FAMILY: Family = Family { id: 31, group: 9 };
+    const TIMEOUTS: Timeouts = Timeouts {
+        dead_seconds: 60,
+        request_seconds: 0,
+    };
 
     #[test]
     fn the_family_is_read_from_the_kernels_answer() {
@@ -320,7 +350,7 @@ mod tests {
                 index: Some(0),
                 session: None,
             },
-            60,
+            TIMEOUTS,
             5,
         );
         let (kind, body) = open(&message).expect("a message");
@@ -342,8 +372,7 @@ mod tests {
                 size_bytes: 1 << 40,
                 is_read_only: true,
             },
-            dead_seconds: 60,
-            request_seconds: 0,
+            timeouts: TIMEOUTS,
         };
         let message = connect(FAMILY, device, 5);
         let (_, body) = open(&message).expect("a message");

@@ -82,7 +82,7 @@ impl<'a> Export<'a> {
             .with(&FenceDocument::new(expected_epoch))
     }
 
-    /// Reads the root from the store. A purged volume is not found.
+    /// Reads the root from the store.
     pub fn root(self) -> Call<RootDocument> {
         self.call(Method::GET, "/root")
     }

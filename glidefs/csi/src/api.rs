@@ -21,6 +21,9 @@ const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(120);
 const PROBES_MAX: u32 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Every release that has this driver reads this format.
+const ROOT_FORMAT: u16 = 4;
+
 /// The server of one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Api {
@@ -161,7 +164,23 @@ impl Api {
 
     /// `None` if the export does not exist.
     pub(crate) async fn root(&self, export: &str) -> Result<Option<RootDocument>> {
+        Ok(self
+            .root_or_tombstone(export)
+            .await?
+            .filter(|it| !it.is_deleted))
+    }
+
+    pub(crate) async fn root_or_tombstone(&self, export: &str) -> Result<Option<RootDocument>> {
         optional(self.send(Export::named(export).root()).await)
+    }
+
+    /// Keeps this node's server using the newest root format. It would otherwise assume that a volume with a generation may
+    /// move to an older release, and it forgets the permission at each restart.
+    pub(crate) async fn allow_formats(self) {
+        loop {
+            self.send(server::allow_formats(ROOT_FORMAT)).await.ok();
+            tokio::time::sleep(Duration::from_secs(60)).await;
+        }
     }
 
     /// Runs a call that opens the export. Writes that this node could not publish before it was fenced would block that, so

@@ -42,13 +42,9 @@ impl controller_server::Controller for Controller {
 
     async fn create_volume(&self, call: Request<NewVolume>) -> Result<Response<CreatedVolume>> {
         let call = call.into_inner();
-        let id = names::volume(required(&call.name, "the name")?);
+        let id = names::export(names::VOLUME, required(&call.name, "the name")?, 0);
         self.calls
-            .run(
-                "CreateVolume",
-                id.clone(),
-                volumes::create(self.api.clone(), id, call),
-            )
+            .run("CreateVolume", id, volumes::create(self.api.clone(), call))
             .await
     }
 
@@ -141,7 +137,7 @@ impl controller_server::Controller for Controller {
     async fn controller_publish_volume(
         &self,
         call: Request<Attachment>,
-    ) -> Result<Response<Empty>> {
+    ) -> Result<Response<Attached>> {
         let Attachment {
             volume_id,
             node_id,
@@ -180,12 +176,12 @@ impl controller_server::Controller for Controller {
 
     async fn create_snapshot(&self, call: Request<NewSnapshot>) -> Result<Response<SnapshotEntry>> {
         let call = call.into_inner();
-        let id = names::snapshot(required(&call.name, "the name")?);
+        let id = names::export(names::SNAPSHOT, required(&call.name, "the name")?, 0);
         self.calls
             .run(
                 "CreateSnapshot",
-                id.clone(),
-                snapshots::create(self.api.clone(), id, call),
+                id,
+                snapshots::create(self.api.clone(), call),
             )
             .await
     }

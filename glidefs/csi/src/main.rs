@@ -179,6 +179,7 @@ fn routes(arguments: &Arguments) -> anyhow::Result<Routes> {
     }
     if arguments.services != Services::Controller {
         let devices = node::Devices::adopt_all(&arguments.nbd, &arguments.records)?;
+        tokio::spawn(api.clone().allow_formats());
         routes = routes
             .add_service(NodeServer::new(node::Node::new(
                 api,

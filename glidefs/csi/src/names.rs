@@ -14,16 +14,8 @@ pub(crate) const CONTENTS: &str = "csi";
 const NAME_BYTES_MAX: usize = 63;
 const HASH_DIGITS: usize = 24;
 
-pub(crate) fn volume(name: &str) -> String {
-    export(VOLUME, name)
-}
-
-pub(crate) fn snapshot(name: &str) -> String {
-    export(SNAPSHOT, name)
-}
-
 pub(crate) fn reader(volume: &str, node: &str) -> String {
-    export(READER, &format!("{volume}/{node}"))
+    export(READER, &format!("{volume}/{node}"), 0)
 }
 
 pub(crate) fn is_volume(id: &str) -> bool {
@@ -49,10 +41,12 @@ pub(crate) fn is_export(name: &str) -> bool {
         && name.chars().all(|it| is_plain(it) || "._-".contains(it))
 }
 
-/// Keeps a name that fits. Any other is shortened and gets its hash after a dot, which a kept name never has.
-fn export(prefix: &str, name: &str) -> String {
+/// The export for a name that has been used and deleted `uses` times before.
+///
+/// A name that fits is kept at its first use. Otherwise it is shortened and gets a hash after a dot, which a kept name never has.
+pub(crate) fn export(prefix: &str, name: &str, uses: u32) -> String {
     let kept = format!("{prefix}{name}");
-    if is_export(&kept) && !name.contains('.') {
+    if uses == 0 && is_export(&kept) && !name.contains('.') {
         return kept;
     }
     let readable = name.chars().map(|it| {
@@ -67,7 +61,7 @@ fn export(prefix: &str, name: &str) -> String {
         .collect();
     format!(
         "{prefix}{readable}.{}",
-        &blake3::hash(name.as_bytes()).to_hex()[..HASH_DIGITS]
+        &blake3::hash(format!("{uses}/{name}").as_bytes()).to_hex()[..HASH_DIGITS]
     )
 }
 
@@ -88,28 +82,35 @@ mod tests {
             "../é",
             &long,
             &format!("{long}y"),
-            &volume("DB")[4..],
+            &export(VOLUME, "db", 1)[4..],
         ];
         let exports: std::collections::BTreeSet<_> = names
             .iter()
-            .flat_map(|it| [volume(it), snapshot(it), reader(it, "n")])
+            .flat_map(|it| {
+                [
+                    export(VOLUME, it, 0),
+                    export(VOLUME, it, 1),
+                    export(SNAPSHOT, it, 0),
+                    reader(it, "n"),
+                ]
+            })
             .collect();
-        assert_eq!(exports.len(), 3 * names.len());
+        assert_eq!(exports.len(), 4 * names.len());
         assert!(
             exports.iter().all(|it| is_export(it) && is_managed(it)),
             "{exports:?}"
         );
         assert_eq!(
             exports.iter().filter(|it| is_volume(it)).count(),
-            names.len()
+            2 * names.len()
         );
     }
 
     #[test]
     fn names_are_stable() {
-        assert_eq!(volume("pvc-1"), "csi-pvc-1");
-        assert_eq!(snapshot("nightly"), "csisnap-nightly");
-        assert_eq!(volume("data[1]"), "GOLD1");
+        assert_eq!(export(VOLUME, "pvc-1", 0), "csi-pvc-1");
+        assert_eq!(export(SNAPSHOT, "nightly", 0), "csisnap-nightly");
+        assert_eq!(export(VOLUME, "data[1]", 0), "GOLD1");
         assert_eq!(reader("csi-db", "10.0.0.5"), "GOLD2");
     }
 }

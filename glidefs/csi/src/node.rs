@@ -86,10 +86,14 @@ impl node_server::Node for Node {
             request::path(&call.staging_path)?,
             Use::parse(call.capability.as_ref())?,
         );
-        let (id, settings) = (
+        let (id, mut settings) = (
             request::volume(&call.volume_id)?.to_owned(),
             Settings::parse(&call.context)?,
         );
+        settings.generation = call
+            .publish_context
+            .get(request::GENERATION)
+            .and_then(|it| it.parse().ok());
         self.calls
             .run(
                 "NodeStageVolume",
@@ -124,11 +128,12 @@ impl node_server::Node for Node {
             request::path(&call.staging_path)?,
             request::volume(&call.volume_id)?.to_owned(),
         );
-        let device = self
-            .devices
-            .get(&export_for(&id, &self.api.node, wanted.access));
-        let work =
-            blocking(move || publish::publish(device, &staging, &target, &wanted, call.readonly));
+        let (node, export) = (self.clone(), export_for(&id, &self.api.node, wanted.access));
+        let work = async move {
+            let device = health::usable(&node, &export).await?;
+            blocking(move || publish::publish(device, &staging, &target, &wanted, call.readonly))
+                .await
+        };
         self.calls.run("NodePublishVolume", id, work).await
     }
 

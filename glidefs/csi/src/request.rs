@@ -9,6 +9,8 @@ use tonic::Status;
 use crate::proto::{Capacity, Mode, VolumeCapability};
 use crate::{Result, names};
 
+/// The key of the publish context.
+pub(crate) const GENERATION: &str = "generation";
 const PAGE_BYTES: u64 = 4096;
 const DEFAULT_BYTES: u64 = 1 << 30;
 const VOLUME_BYTES_MAX: u64 = 1 << 53;
@@ -172,6 +174,8 @@ pub(crate) struct Settings {
     pub(crate) durability: Option<DurabilityLevel>,
     /// By default, the volume keeps its limits.
     pub(crate) limits: Option<LimitsDocument>,
+    /// From the publish context.
+    pub(crate) generation: Option<u64>,
 }
 
 impl Settings {
@@ -226,6 +230,7 @@ impl Settings {
         Ok(Self {
             durability,
             limits: has_rate.then_some(limits),
+            generation: None,
         })
     }
 }

@@ -4,7 +4,9 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use glidefs_nbd::device::{Access, BlockDevice, ConnectError, Fua, IoError, Lasting, Run, RunKind};
+use glidefs_nbd::device::{
+    Access, BlockDevice, ConnectError, Fua, IoError, Lasting, Run, RunKind, Session,
+};
 use glidefs_volume::Volume;
 use world::meter::Histogram;
 use world::{Instant, Peer, World};
@@ -95,6 +97,16 @@ impl<W: World> Connection<W> {
             }
             // There is no await since the check, so no notification can be missed.
             export.orders.news.notified().await;
+        }
+    }
+
+    /// A session must not write in an epoch that its token lacks. Its connection is closed instead, and the client resends the
+    /// request on a new one (rule 54).
+    async fn writable(&self) -> Result<Rc<Export<W>>, IoError> {
+        let export = self.promoted().await;
+        match self.is_moved.get() && Session::is_peer(&self.peer) {
+            true => Err(IoError::Stopped),
+            false => Ok(export),
         }
     }
 
@@ -234,7 +246,7 @@ impl<W: World> BlockDevice for Connection<W> {
 
     async fn write(&self, at: u64, data: Bytes, fua: Fua) -> Result<(), IoError> {
         self.may_write()?;
-        let export = self.promoted().await;
+        let export = self.writable().await?;
         let _write = export.pause.begin_write();
         let started = export.world().now();
         let bytes = u64::try_from(data.len()).expect("usize fits u64");
@@ -246,7 +258,7 @@ impl<W: World> BlockDevice for Connection<W> {
 
     async fn zero(&self, at: u64, len: u64, fua: Fua) -> Result<(), IoError> {
         self.may_write()?;
-        let export = self.promoted().await;
+        let export = self.writable().await?;
         let _write = export.pause.begin_write();
         let started = export.world().now();
         export.keep_pace(0).await;

@@ -24,7 +24,8 @@ pub(super) async fn root<W: World>(registry: &Registry<W>, name: &str) -> Answer
         .as_ref()
         .is_some_and(|it| it.cache == registry.context().owner.cache);
     document.owner_host = owner.map(|it| it.host);
-    document.parent = root.parent;
+    (document.parent, document.generation) = (root.parent, root.generation);
+    document.is_deleted = root.state == VolumeState::Deleted;
     Ok(document)
 }
 
@@ -100,6 +101,5 @@ async fn read_root<W: World>(registry: &Registry<W>, name: &str) -> Answer<RootV
             .await
     });
     let root = read.await.map_err(|error| volume_failure(&error))?;
-    root.filter(|it| it.state != VolumeState::Deleted)
-        .ok_or_else(|| no_export(name))
+    root.ok_or_else(|| no_export(name))
 }

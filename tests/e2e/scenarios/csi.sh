@@ -37,9 +37,12 @@ snapshot() { controller CreateSnapshot '{"source_volume_id": "csi-'"$1"'", "name
 delete() { controller DeleteVolume '{"volume_id": "csi-'"$1"'"}'; }
 expand() { controller ControllerExpandVolume '{"volume_id": "csi-'"$1"'", "capacity": {"required_bytes": '$(($2 * MIB))'}}'; }
 # These take N NAME [CAPABILITY [FIELD]]. The workload's path is /pods/NAME.
-attach() { controller ControllerPublishVolume '{"volume_id": "csi-'"$2"'", "node_id": "192.0.2.'"$1"'", "capability": '"$3}"; }
+attach() { controller ControllerPublishVolume '{"volume_id": "csi-'"$2"'", "node_id": "192.0.2.'"$1"'", "capability": '"$3}" >"attached.$1.$2"; }
 detach() { controller ControllerUnpublishVolume '{"volume_id": "csi-'"$2"'", "node_id": "192.0.2.'"$1"'"}'; }
-stage() { plugin "$1" NodeStageVolume '{"volume_id": "csi-'"$2"'", "staging_path": "/staging/'"$2"'", "capability": '"$3${4:+, $4}}"; }
+stage() {
+    local request='{"volume_id": "csi-'"$2"'", "staging_path": "/staging/'"$2"'", "capability": '"$3${4:+, $4}}"
+    plugin "$1" NodeStageVolume "$(jq -s add - "attached.$1.$2" <<<"$request")"
+}
 unstage() { plugin "$1" NodeUnstageVolume '{"volume_id": "csi-'"$2"'", "path": "/staging/'"$2"'"}'; }
 publish() {
     plugin "$1" NodePublishVolume '{"volume_id": "csi-'"$2"'", "staging_path": "/staging/'"$2"'", "target_path": "/pods/'"$2"'", "capability": '"$3${4:+, $4}}"
@@ -217,26 +220,35 @@ check_formatting() {
 }
 
 check_readers() {
-    local capability node
-    for capability in "$EXT4" "$XFS"; do
-        step 'two nodes read a snapshot whose journal needs recovery'
-        create shared 300 "$capability"
-        use 1 shared "$capability"
-        node 1 'echo data >/pods/shared/file; sync /pods/shared/file'
-        snapshot shared dirty
-        create copy 400 "$(reader "$capability")" "$(from_snapshot dirty)"
-        for node in 1 2; do
-            use "$node" copy "$(reader "$capability")"
-            prints data node "$node" 'cat /pods/copy/file'
-            refuses 'Read-only' node "$node" 'touch /pods/copy/file'
+    local type capability node
+    for type in ext4 xfs; do
+        step "two nodes read a snapshot of $type whose journal needs recovery"
+        capability=${EXT4/ext4/$type}
+        create "$type" 300 "$capability"
+        use 1 "$type" "$capability"
+        node 1 "echo data >/pods/$type/file; sync /pods/$type/file"
+        snapshot "$type" "$type"
+        create "$type-copy" 400 "$(reader "$capability")" "$(from_snapshot "$type")"
+        for node in 1 2 1; do
+            use "$node" "$type-copy" "$(reader "$capability")"
+            prints data node "$node" "cat /pods/$type-copy/file"
+            refuses 'Read-only' node "$node" "touch /pods/$type-copy/file"
+            ((node == 1)) || leave 1 "$type-copy"
         done
-        for node in 1 2; do leave "$node" copy; done
-        leave 1 shared
-        delete shared
-        delete copy
-        controller DeleteSnapshot '{"snapshot_id": "csisnap-dirty"}'
+        for node in 1 2; do leave "$node" "$type-copy"; done
+        leave 1 "$type"
     done
     lacks csiread glidefs export list --all
+
+    step "a deleted volume's name is free, although a snapshot keeps its data"
+    local id=csi-ext4 ids=()
+    for _ in 1 2 3 4 5; do
+        ids+=("$id")
+        delete "${id#csi-}"
+        id=$(create ext4 300 "$EXT4" "$(from_snapshot ext4)" | jq -r .volume.volume_id)
+        json_matches ".volume.volume_id == \"$id\"" create ext4 300 "$EXT4" "$(from_snapshot ext4)"
+        lacks "$id" printf '%s\n' "${ids[@]}"
+    done
 
     step 'a snapshot and a reader have writes that were acknowledged, but not flushed'
     create live 16 "$BLOCK"
@@ -289,6 +301,32 @@ check_failover() {
     leave 2 moved
     use 2 moved "$EXT4"
     prints newer node 2 'cat /pods/moved/file'
+
+    step 'a node that returns after its release cannot keep the volume from the next'
+    signal 2 TERM server
+    detach 2 moved
+    attach 1 moved "$EXT4"
+    start_server 2
+    node 2 'sync /pods/moved/file; dd if=/pods/moved/file of=/dev/null iflag=direct'
+    stage 1 moved "$EXT4"
+    refuses 'I/O error' node 2 'echo stale >/pods/moved/file; sync /pods/moved/file'
+    refuses 'stop the workloads' publish 2 moved "$EXT4"
+    leave 2 moved
+    unstage 1 moved
+    detach 1 moved
+
+    step 'a node that returns without its cache has every flushed record'
+    use 2 moved "$EXT4"
+    start_writer 2 /pods/moved/before
+    advances writer 2
+    records=$(writer 2)
+    destroy 2
+    rm n2/cache.img
+    eventually boot 2
+    start 2
+    stage 2 moved "$EXT4"
+    publish 2 moved "$EXT4"
+    has_records <(node 2 'cat /pods/moved/before') "$records"
 
     step 'the next node fences a destroyed one'
     start_writer 2 /pods/moved/more

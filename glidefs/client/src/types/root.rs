@@ -12,6 +12,9 @@ pub struct RootDocument {
     pub volume: String,
     pub size_bytes: u64,
     pub epoch: u64,
+    pub generation: u64,
+    /// The volume was purged, and only its tombstone is left.
+    pub is_deleted: bool,
     /// The advertised host of the server that has the volume open. Null if the volume is detached.
     pub owner_host: Option<String>,
     /// The responding server has the volume open.

@@ -1,4 +1,4 @@
-//! Moves the right to write between nodes. The owner in the volume's root is the only record of an attachment.
+//! Moves the right to write between nodes. The volume's root is the only record of an attachment.
 
 use glidefs_client::Export;
 use glidefs_client::types::{DurabilityLevel, RootDocument};
@@ -6,17 +6,18 @@ use tonic::{Code, Status};
 
 use super::volumes;
 use crate::api::Api;
-use crate::proto::Empty;
-use crate::request::Access;
+use crate::proto::{Attached, Empty};
+use crate::request::{Access, GENERATION};
 use crate::{Result, names};
 
-/// Makes the volume available to a node. The node takes it when it stages it.
+/// Makes the volume available to a node. A writer gets the next generation, with which it takes the volume when it stages it,
+/// even if an earlier node has returned by then (rule 19).
 pub(super) async fn publish(
     api: Api,
     volume: String,
     node: String,
     access: Access,
-) -> Result<Empty> {
+) -> Result<Attached> {
     let root = volumes::existing(&api, &volume).await?;
     if !api.on(&node)?.is_reachable().await {
         return Err(Status::not_found(format!(
@@ -28,10 +29,22 @@ pub(super) async fn publish(
         if api.root(&reader).await?.is_none() {
             volumes::fork(&api, &root, None, &reader).await?;
         }
-    } else if root.owner_host.as_ref().is_some_and(|it| *it != node) {
-        reclaim(&api, &root).await?;
+        return Ok(Attached::default());
     }
-    Ok(Empty {})
+    let root = match root.owner_host.as_ref().is_some_and(|it| *it != node) {
+        true => {
+            reclaim(&api, &root).await?;
+            volumes::existing(&api, &volume).await?
+        }
+        false => root,
+    };
+    // Forcing an open volume would drop the writes of a cache that is only unmounted. The node decides about that.
+    let generation = root
+        .generation
+        .saturating_add(root.owner_host.is_none().into());
+    Ok(Attached {
+        publish_context: [(GENERATION.to_owned(), generation.to_string())].into(),
+    })
 }
 
 /// Takes the volume from a node, also if that never unstaged it. Without a node, takes it from its owner.

@@ -10,14 +10,15 @@ use crate::proto::*;
 use crate::request::{self, signed};
 use crate::{Result, names};
 
-pub(super) async fn create(api: Api, id: String, call: NewSnapshot) -> Result<SnapshotEntry> {
+pub(super) async fn create(api: Api, call: NewSnapshot) -> Result<SnapshotEntry> {
     let source = request::required(&call.source_volume_id, "the source volume ID")?;
     if let Some(key) = request::own(&call.parameters).keys().next() {
         return Err(Status::invalid_argument(format!(
             "unknown parameter `{key}`; a snapshot class takes none"
         )));
     }
-    match api.root(&id).await? {
+    let (id, found) = volumes::resolve(&api, names::SNAPSHOT, &call.name).await?;
+    match found {
         Some(root) if root.parent.as_deref() != Some(source) => {
             return Err(Status::already_exists(format!(
                 "`{id}` is a snapshot of another volume; choose another name"

@@ -10,7 +10,7 @@ use crate::proto::*;
 use crate::request::{self, Settings, Sizes, Use, signed};
 use crate::{Result, names};
 
-pub(super) async fn create(api: Api, id: String, call: NewVolume) -> Result<CreatedVolume> {
+pub(super) async fn create(api: Api, call: NewVolume) -> Result<CreatedVolume> {
     let uses = call
         .capabilities
         .iter()
@@ -29,6 +29,7 @@ pub(super) async fn create(api: Api, id: String, call: NewVolume) -> Result<Crea
         ));
     }
     let source = call.origin.as_ref().map(source).transpose()?;
+    let (id, found) = resolve(&api, names::VOLUME, &call.name).await?;
     let differs = |root: &RootDocument| {
         Status::already_exists(format!(
             "`{id}` exists with {} bytes and the source {}; choose another name",
@@ -36,7 +37,7 @@ pub(super) async fn create(api: Api, id: String, call: NewVolume) -> Result<Crea
             root.parent.as_deref().unwrap_or("none")
         ))
     };
-    let size_bytes = match (api.root(&id).await?, source) {
+    let size_bytes = match (found, source) {
         (Some(root), source) if root.parent.as_deref() != source.map(|it| it.0) => {
             return Err(differs(&root));
         }
@@ -66,6 +67,35 @@ pub(super) async fn create(api: Api, id: String, call: NewVolume) -> Result<Crea
     Ok(CreatedVolume {
         volume: Some(volume),
     })
+}
+
+/// The export for a name, and its root if it exists.
+///
+/// An ID is never reused: a deleted volume keeps its name while snapshots need its data, and a delayed call must not reach
+/// the new volume. The name's earlier exports are all tombstones, so a binary search finds the first that is not.
+pub(super) async fn resolve(
+    api: &Api,
+    prefix: &str,
+    name: &str,
+) -> Result<(String, Option<RootDocument>)> {
+    let (mut low, mut first) = (0_u32, None);
+    loop {
+        let uses = match first.take() {
+            Some((high, found)) if high == low => return Ok(found),
+            Some((high, found)) => {
+                first = Some((high, found));
+                low.midpoint(high)
+            }
+            None => low.checked_mul(2).ok_or_else(|| {
+                Status::resource_exhausted("this name was used too often; choose another")
+            })?,
+        };
+        let id = names::export(prefix, name, uses);
+        match api.root_or_tombstone(&id).await? {
+            Some(root) if root.is_deleted => low = uses + 1,
+            root => first = Some((uses, (id, root))),
+        }
+    }
 }
 
 /// The export to fork, and its snapshot.

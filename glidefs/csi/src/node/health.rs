@@ -15,6 +15,8 @@ use crate::request::signed;
 /// Writes that have waited this long for the store count as a problem.
 const DIRTY_AGE_MS_MAX: u64 = 5 * 60 * 1000;
 
+const REMEDY: &str = "stop the workloads that use it here, so that it is staged again";
+
 /// The error describes the volume's problem.
 pub(crate) type Health = std::result::Result<(), String>;
 
@@ -50,7 +52,9 @@ pub(super) async fn stats(node: &Node, volume: &str, path: &Path) -> Result<Volu
     else {
         return Err(not_staged(volume));
     };
-    let served = served(node, &export, &device).await;
+    let served = served(node, &export, &device)
+        .await
+        .and_then(|it| condition_of(&it));
     let (usage, mounted) = match mount.filesystem {
         None => (
             vec![Usage {
@@ -68,10 +72,25 @@ pub(super) async fn stats(node: &Node, volume: &str, path: &Path) -> Result<Volu
     })
 }
 
-async fn served(node: &Node, name: &str, device: &Monitor) -> Health {
+/// The export's device, if it has one. Fails if that cannot serve a new workload.
+pub(super) async fn usable(node: &Node, export: &str) -> Result<Option<Monitor>> {
+    let Some(device) = node.devices.get(export) else {
+        return Ok(None);
+    };
+    served(node, export, &device)
+        .await
+        .map(|_| Some(device))
+        .map_err(tonic::Status::failed_precondition)
+}
+
+async fn served(
+    node: &Node,
+    name: &str,
+    device: &Monitor,
+) -> std::result::Result<ExportDocument, String> {
     match device.condition() {
         kernel::Condition::Lost(why) => {
-            return Err(format!("I/O fails, because {why}; restart the workload"));
+            return Err(format!("I/O fails, because {why}; {REMEDY}"));
         }
         kernel::Condition::Reconnecting => {
             return Err("I/O is waiting for this node's GlideFS server".to_owned());
@@ -83,10 +102,11 @@ async fn served(node: &Node, name: &str, device: &Monitor) -> Health {
         .send(Export::named(name).get())
         .await
         .map_err(|error| error.message().to_owned())?;
-    condition_of(&export)?;
     match export.role.as_str() {
-        "read-write" => Ok(()),
-        _ => Err("this node no longer owns the volume; restart the workload".to_owned()),
+        "read-write" => Ok(export),
+        role => Err(format!(
+            "I/O fails, because the volume is {role} on this node; {REMEDY}"
+        )),
     }
 }
 

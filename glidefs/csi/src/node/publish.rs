@@ -20,7 +20,7 @@ pub(super) fn publish(
 ) -> Result<Empty> {
     // Without this check, a workload would get the empty directory that remains after a reboot.
     let source = mounts::at(&stage::mount_point(staging, &wanted.form))?;
-    let Some((device, source)) = device
+    let Some((_, source)) = device
         .zip(source)
         .filter(|(device, source)| device.path() == source.device)
     else {
@@ -29,7 +29,7 @@ pub(super) fn publish(
             staging.display()
         )));
     };
-    stage::check_usable(&device)?;
+
     // A read-only bind mount does not stop writes through a device node.
     if is_read_only && wanted.form == Form::Block && wanted.access != Access::Read {
         return Err(Status::invalid_argument(

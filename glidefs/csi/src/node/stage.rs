@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use glidefs_client::types::{DeleteQuery, DurabilityLevel, PromoteDocument, PutDocument};
 use glidefs_client::{Export, IfJournalLost, Scope};
-use glidefs_doors::kernel::{Condition, Monitor};
+use glidefs_doors::kernel::Monitor;
 use tonic::{Code, Status};
 
-use super::{Node, export_for, filesystem, format, mounts};
+use super::{Node, export_for, filesystem, format, health, mounts};
 use crate::Result;
 use crate::api::Api;
 use crate::calls::blocking;
@@ -69,10 +69,7 @@ async fn attach_and_mount(
     settings: Settings,
 ) -> Result<()> {
     let target = mount_point(staging, &wanted.form);
-    let device = node.devices.get(export);
-    if let Some(device) = &device {
-        check_usable(device)?;
-    }
+    let device = health::usable(node, export).await?;
     if let Some(mount) = mounts::at(staging)?.or(mounts::at(&target)?) {
         let is_same_form = match &wanted.form {
             Form::Block => mount.filesystem.is_none(),
@@ -119,33 +116,30 @@ async fn attach_and_mount(
     .await
 }
 
-pub(super) fn check_usable(device: &Monitor) -> Result<()> {
-    match device.condition() {
-        Condition::Lost(why) => Err(Status::failed_precondition(format!(
-            "{why}; stop the workloads that use the volume on this node, so that it is staged again"
-        ))),
-        _ => Ok(()),
-    }
-}
-
 /// Opens the export on this node, and applies the class's settings.
 async fn take(api: &Api, name: &str, access: Access, settings: Settings) -> Result<()> {
     let export = Export::named(name);
-    if api.root(name).await?.is_none() {
+    let Some(root) = api.root(name).await? else {
         return Err(match access {
             Access::Read => Status::failed_precondition(
                 "the volume is not attached to this node for reading; call ControllerPublishVolume first",
             ),
             Access::Write | Access::WriteAlone => request::not_found(name),
         });
+    };
+    let mut how = PromoteDocument {
+        generation: settings.generation,
+        ..PromoteDocument::default()
+    };
+    // The node has returned without its cache. That loses no flushed write, unless flushes were local.
+    if root.owner_host.as_ref() == Some(&api.node) && !root.is_owned_here {
+        how.force = access == Access::Read
+            || api.send(export.durability()).await?.durability != DurabilityLevel::Local;
+        how.expected_epoch = Some(root.epoch);
     }
     let opened = api
         .open(name, |it| {
-            it.promote(
-                &PromoteDocument::default(),
-                Scope::Group,
-                IfJournalLost::Refuse,
-            )
+            it.promote(&how, Scope::Group, IfJournalLost::Refuse)
         })
         .await?;
     if !opened.owner.starts_with(&format!("{} (", api.node)) {

@@ -20,34 +20,38 @@ struct Token {
     volume: [u8; 16],
     cache: [u8; 16],
     epoch: u64,
-    /// `None` if the server could not read the root.
+    /// `None` if the server could not read the root, or still waited for a promote.
     generation: Option<u64>,
 }
 
-/// The state of the volume at a new connection.
+/// The state of the volume now.
 #[derive(Clone, Copy, Debug)]
-struct Found {
-    token: Token,
+struct State {
+    volume: Id,
+    generation: Option<u64>,
     /// The epoch that made or published the last write.
     written_in: u64,
-    /// This node's log knew the volume before the connection.
-    was_cached: bool,
 }
 
 impl Token {
-    /// Whether the volume has all of the device's acknowledged writes, and none from another owner.
-    fn continues_in(&self, found: &Found) -> bool {
-        let now = &found.token;
+    /// Whether the volume was replaced, fenced or written by another owner.
+    fn is_superseded(&self, now: State, sharing: Sharing) -> bool {
         let is_fenced = self
             .generation
             .zip(now.generation)
             .is_some_and(|(old, new)| old != new);
-        // A new cache can take the volume without force only after the device's epoch has drained and released it.
-        let has_writes = match found.was_cached {
-            true => now.cache == self.cache,
-            false => now.cache != self.cache && now.epoch.checked_sub(1) == Some(self.epoch),
-        };
-        now.volume == self.volume && !is_fenced && found.written_in <= self.epoch && has_writes
+        now.volume.0 != self.volume
+            || is_fenced
+            || sharing == Sharing::OneClient && now.written_in > self.epoch
+    }
+
+    /// Whether the owner of `next` has all the writes that were acknowledged under this token.
+    fn is_continued_by(&self, next: &Self, was_cached: bool) -> bool {
+        match was_cached {
+            true => next.cache == self.cache,
+            // A new cache can take the volume without force only after this epoch has drained and released it.
+            false => next.cache != self.cache && next.epoch.checked_sub(1) == Some(self.epoch),
+        }
     }
 }
 
@@ -57,14 +61,24 @@ pub(crate) async fn resume<W: World>(
     peer: &Peer,
     token: &[u8],
 ) -> Result<Resumed<Connection<W>>, ConnectError> {
-    let known: Option<Token> = match token {
-        [] => None,
-        bytes => Some(
-            postcard::from_bytes(bytes)
-                .map_err(|error| ConnectError::Invalid(format!("invalid resume token: {error}")))?,
-        ),
-    };
-    let context = registry.context();
+    if name.contains('@') {
+        // A snapshot never changes.
+        return Ok(Some((registry.connect(name, peer).await?, Vec::new())));
+    }
+    let known = (!token.is_empty())
+        .then(|| postcard::from_bytes::<Token>(token))
+        .transpose();
+    let known =
+        known.map_err(|error| ConnectError::Invalid(format!("invalid resume token: {error}")))?;
+    let (context, sharing) = (registry.context(), registry.context().config.sharing);
+    // Check before opening too, or a stale device would take the volume from its next owner.
+    if let Some(known) = known
+        && stored(registry, name)
+            .await
+            .is_some_and(|now| known.is_superseded(now, sharing))
+    {
+        return Ok(None);
+    }
     let was_cached = known.is_some_and(|it| {
         context
             .cache
@@ -80,69 +94,83 @@ pub(crate) async fn resume<W: World>(
         Err(why) => return Err(why),
     };
     let export = connection.export();
-    let Some(found) = describe(&export, context.owner.cache, was_cached) else {
-        return Ok(Some((connection, token.to_vec())));
-    };
+    let (now, epoch) = describe(&export)
+        .ok_or_else(|| ConnectError::Unavailable(format!("`{name}` was closed; try again")))?;
     let is_owner = export.role() == Role::ReadWrite;
-    let mut next = found.token;
+    let generation = now
+        .generation
+        .filter(|_| is_owner)
+        .or(known.and_then(|it| it.generation));
+    let next = Token {
+        volume: now.volume.0,
+        cache: context.owner.cache.0,
+        epoch,
+        generation,
+    };
     if let Some(known) = known {
-        // Another node may hold the volume only briefly, to grow it. The device then gets no write access, and tries again.
-        let unchanged = Found {
-            token: Token {
-                cache: known.cache,
-                ..next
-            },
-            was_cached: true,
-            ..found
-        };
-        let is_overwritten = context.config.sharing == Sharing::OneClient
-            && registry.former().has_other_writer(Id(known.volume), peer);
-        if is_overwritten
-            || export.role() == Role::Damaged
-            || !known.continues_in(if is_owner { &found } else { &unchanged })
-        {
+        let is_overwritten =
+            sharing == Sharing::OneClient && registry.former().has_other_writer(now.volume, peer);
+        if is_overwritten || known.is_superseded(now, sharing) || export.role() == Role::Damaged {
             return Ok(None);
         }
-        next.generation = next.generation.or(known.generation);
+        if !is_owner {
+            // Another node may hold the volume only briefly, to grow it. The device gets no write access, and tries again.
+            return Ok(Some((connection, token.to_vec())));
+        }
+        if !known.is_continued_by(&next, was_cached) {
+            return Ok(None);
+        }
     }
     if is_owner {
-        registry.former().wrote(Id(next.volume), peer);
+        registry.former().wrote(now.volume, peer);
     }
-    let next = if is_owner || known.is_none() {
-        postcard::to_stdvec(&next).expect("a token has a fixed shape")
-    } else {
-        token.to_vec()
-    };
-    Ok(Some((connection, next)))
+    Ok(Some((
+        connection,
+        postcard::to_stdvec(&next).expect("a token has a fixed shape"),
+    )))
 }
 
-/// `None` for a snapshot, which never changes.
-fn describe<W: World>(export: &Export<W>, cache: Id, was_cached: bool) -> Option<Found> {
-    if export.name().contains('@') {
+/// The state in the store. `None` if the export is open here, or its root cannot be read now.
+async fn stored<W: World>(registry: &Registry<W>, name: &str) -> Option<State> {
+    let context = registry.context();
+    if registry
+        .get(name)
+        .is_some_and(|it| it.role() == Role::ReadWrite)
+    {
         return None;
     }
+    context.reaches_store_for(name).await.ok()?;
+    let root = Box::pin(async { context.lazy_bucket.bucket().await?.root(name).await })
+        .await
+        .ok()??;
+    Some(State {
+        volume: root.volume,
+        generation: Some(root.generation),
+        written_in: root.cut_epoch.0,
+    })
+}
+
+/// The state of an open export, and its epoch.
+fn describe<W: World>(export: &Export<W>) -> Option<(State, u64)> {
     let root = export.root();
-    let (volume, epoch, written_in) = match export
+    let own = export
         .content()
         .zip(export.local_state())
-        .filter(|_| export.role() == Role::ReadWrite)
-    {
-        Some((content, local)) => (content.volume, local.epoch, content.epoch),
+        .filter(|_| export.role() == Role::ReadWrite);
+    let (volume, written_in, epoch) = match own {
+        Some((content, local)) => (content.volume, content.epoch, local.epoch),
         None => root
             .as_ref()
-            .map(|it| (it.volume, it.epoch, it.cut_epoch))?,
+            .map(|it| (it.volume, it.cut_epoch, it.epoch))?,
     };
-    let token = Token {
-        volume: volume.0,
-        cache: cache.0,
-        epoch: epoch.0,
-        generation: root.map(|it| it.generation),
-    };
-    Some(Found {
-        token,
-        written_in: written_in.0,
-        was_cached,
-    })
+    Some((
+        State {
+            volume,
+            generation: root.map(|it| it.generation),
+            written_in: written_in.0,
+        },
+        epoch.0,
+    ))
 }
 
 /// Whether the refusal means that the device's writes are lost or overwritten, so that it must not retry.
@@ -152,7 +180,7 @@ async fn is_final<W: World>(
     peer: &Peer,
     why: &ConnectError,
 ) -> bool {
-    if name.contains('@') || !matches!(why, ConnectError::Refused(_) | ConnectError::Unknown(_)) {
+    if !matches!(why, ConnectError::Refused(_) | ConnectError::Unknown(_)) {
         return false;
     }
     if *why == left_running(name, peer) {

@@ -715,3 +715,58 @@ fn a_flake_vm_wakes_through_s3_on_current_versions() -> Result<()> {
 fn the_self_test_passes_on_current_versions() -> Result<()> {
     run_on_current_versions("self-test", &[])
 }
+
+#[tier(standard)]
+#[requires(
+    cluster,
+    "protoc",
+    "mkfs.xfs",
+    "nbd-client",
+    "qemu-io",
+    "target/guest-kernel-newest/vmlinuz"
+)]
+#[test]
+fn the_csi_driver_mounts_a_volume_and_devices_outlive_their_processes() -> Result<()> {
+    run("csi", &["short"])
+}
+
+#[tier(full, csi)]
+#[requires(
+    cluster,
+    "protoc",
+    "mkfs.xfs",
+    "nbd-client",
+    "target/guest-kernel-newest/vmlinuz"
+)]
+#[test]
+fn csi_volumes_survive_interrupted_calls_and_lost_nodes() -> Result<()> {
+    run("csi", &[])
+}
+
+#[tier(full, csi)]
+#[requires(cluster, "protoc", "target/csi-nodes/root.img")]
+#[test]
+fn nomad_runs_the_csi_driver() -> Result<()> {
+    run("csi-nomad", &[])
+}
+
+#[tier(full, csi)]
+#[requires(cluster, "protoc", "mkfs.xfs", "nbdcopy", "target/csi-nodes/root.img")]
+#[test]
+fn a_kubelet_runs_the_helm_chart() -> Result<()> {
+    run("csi-kubernetes", &[])
+}
+
+#[tier(standard)]
+#[requires(cluster, "nbdinfo", "qemu-img")]
+#[test]
+fn a_diff_lists_the_changed_ranges() -> Result<()> {
+    run("diff", &["short"])
+}
+
+#[tier(full, glidefs)]
+#[requires(cluster, "nbdinfo", "nbdcopy", "qemu-img")]
+#[test]
+fn a_diff_gives_an_incremental_backup() -> Result<()> {
+    run("diff", &[])
+}

@@ -13,6 +13,8 @@ mod node;
 mod orders;
 #[path = "shard/regroup.rs"]
 mod regroup;
+#[path = "shard/sessions.rs"]
+mod sessions;
 #[path = "shard/shared_cache.rs"]
 mod shared_cache;
 #[path = "shard/sleeping_space.rs"]

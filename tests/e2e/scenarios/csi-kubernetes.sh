@@ -1,0 +1,152 @@
+#!/usr/bin/env bash
+# A real kubelet runs the Helm chart's node pod from the container image, and mounts a filesystem and a block volume. A writing
+# pod sees no error while the plugin and the server are killed and replaced.
+#
+# No package has the sidecars, so the chart's controller is only validated. The scenario calls a native one in their place.
+# shellcheck disable=SC2016 # The guests expand these variables.
+# shellcheck source=tests/e2e/scenarios/csi-nodes.sh
+. "$(dirname "$0")/csi-nodes.sh"
+NODES=$TARGET/csi-nodes
+export PATH=$PATH:$NODES/conda/bin KUBECONFIG=$WORK/files/opt/kubeconfig
+PATIENCE=400 MEMORY=2048
+
+get() { kubectl get -o json "$@"; }
+apply() { kubectl apply -f -; }
+driver() { get pods -n kube-system -l app.kubernetes.io/component=node | jq -e '.items[0]'; }
+output() { kubectl logs writer; }
+
+start_control_plane() {
+    local libraries=$NODES/root/usr/lib/x86_64-linux-gnu token
+    mkdir -p n0/logs
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -addext subjectAltName=IP:192.0.2.254 \
+        -keyout files/opt/tls.key -out files/opt/tls.crt 2>/dev/null
+    token=$(openssl rand -hex 16)
+    echo "$token,admin,admin,system:masters" >tokens
+    cat >"$KUBECONFIG" <<END
+{apiVersion: v1, kind: Config, current-context: test, contexts: [{name: test, context: {cluster: test, user: admin}}],
+ clusters: [{name: test, cluster: {server: "https://192.0.2.254:6443", certificate-authority-data: "$(base64 -w0 files/opt/tls.crt)"}}],
+ users: [{name: admin, user: {token: "$token"}}]}
+END
+    "$libraries/ld-linux-x86-64.so.2" --library-path "$libraries" "$NODES/root/usr/bin/etcd" --data-dir n0/etcd --unsafe-no-fsync &>n0/etcd.log &
+    kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 192.0.2.254 --advertise-address 192.0.2.254 \
+        --tls-cert-file files/opt/tls.crt --tls-private-key-file files/opt/tls.key --token-auth-file tokens --authorization-mode RBAC \
+        --service-account-key-file files/opt/tls.crt --service-account-signing-key-file files/opt/tls.key --service-account-issuer test \
+        --service-cluster-ip-range 198.51.100.0/24 --allow-privileged --kubelet-preferred-address-types InternalIP &>n0/apiserver.log &
+    eventually kubectl get --raw /readyz
+    kube-controller-manager --kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0 --root-ca-file files/opt/tls.crt \
+        --service-account-private-key-file files/opt/tls.key --flex-volume-plugin-dir "$WORK/flex" &>n0/controllers.log &
+    kube-scheduler --kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0 &>n0/scheduler.log &
+}
+
+start_node() {
+    "$SOURCE/scripts/container-image" "$BIN" files/glidefs.tar
+    # A node is not ready without a CNI configuration, even if every pod uses the host's network.
+    mkdir -p files/etc/cni/net.d
+    echo '{"cniVersion": "0.3.1", "name": "lo", "type": "loopback"}' >files/etc/cni/net.d/lo.conf
+    printf '%s\n' 'version = 2' '[plugins."io.containerd.grpc.v1.cri"]' 'sandbox_image = "localhost/box:1"' 'disable_apparmor = true' \
+        >files/opt/containerd.toml
+    cat >files/opt/kubelet.yaml <<'END'
+{apiVersion: kubelet.config.k8s.io/v1beta1, kind: KubeletConfiguration, authorization: {mode: AlwaysAllow},
+ authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}, tlsCertFile: /opt/tls.crt, tlsPrivateKeyFile: /opt/tls.key,
+ makeIPTablesUtilChains: false, localStorageCapacityIsolation: false, seccompDefault: true, volumeStatsAggPeriod: 10s}
+END
+    cat >files/opt/kubelet.start <<'END'
+export GOGC=400 GODEBUG=asyncpreemptoff=1
+containerd -c /opt/containerd.toml --log-level warn &
+until [ -S /run/containerd/containerd.sock ]; do sleep 1; done
+for image in box glidefs; do ctr -n k8s.io images import --base-name localhost/$image /$image.tar; done
+exec kubelet --config /opt/kubelet.yaml --kubeconfig /opt/kubeconfig --node-ip 192.0.2.$N
+END
+    boot 1 "$NODES/root.img"
+}
+
+install_chart() {
+    helm upgrade --install glidefs "$SOURCE/packaging/helm/glidefs" -n kube-system --set controller.replicas=0 \
+        --set "image=localhost/glidefs:$(glidefs --version | cut -d' ' -f2),imagePullPolicy=Never,cache.hostPath=/var/lib/glidefs/cache" \
+        --set "storage.url=$STORE_URL,storage.endpoint=$S3_ENDPOINT,storage.secret=glidefs-s3,cache.size=$1"
+}
+
+# The native server must accept the chart's token, and have its certificate.
+start_native_controller() {
+    local key
+    for key in token ca.crt tls.crt tls.key; do get secret -n kube-system glidefs-api | jq -r ".data[\"$key\"]" | base64 -d >"n0/$key"; done
+    GLIDEFS_API_TOKEN=$(cat n0/token)
+    export GLIDEFS_API=https://127.0.0.1:$PORT GLIDEFS_API_CA_FILE=$WORK/n0/ca.crt
+    start_controller "servers.api.tls = { certificate_file = \"$WORK/n0/tls.crt\", key_file = \"$WORK/n0/tls.key\" }"
+}
+
+# claim NAME MODE: provisions a volume, as the provisioner would.
+claim() {
+    controller CreateVolume '{"name": "'"$1"'", "capacity": {"required_bytes": 67108864}, "capabilities": [{"block": {}, "access": {"mode": 1}}]}'
+    apply <<END
+---
+{apiVersion: v1, kind: PersistentVolume, metadata: {name: $1}, spec: {capacity: {storage: 64Mi}, accessModes: [ReadWriteOnce],
+  volumeMode: $2, storageClassName: glidefs, csi: {driver: glidefs.csi, volumeHandle: csi-$1, fsType: ext4}}}
+---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $1}, spec: {accessModes: [ReadWriteOnce], volumeMode: $2,
+  storageClassName: glidefs, volumeName: $1, resources: {requests: {storage: 64Mi}}}}
+END
+}
+
+# Attaches both volumes, as the attacher would.
+attach() {
+    local name volume
+    eventually json_matches '.items | length == 2' get volumeattachments
+    get volumeattachments | jq -r '.items[] | "\(.metadata.name) \(.spec.source.persistentVolumeName)"' | while read -r name volume; do
+        controller ControllerPublishVolume '{"volume_id": "csi-'"$volume"'", "node_id": "192.0.2.1", "capability": {"block": {}, "access": {"mode": 7}}}'
+        kubectl patch volumeattachment "$name" --subresource status --type merge -p '{"status": {"attached": true}}'
+    done
+}
+
+exec >commands.log
+start_control_plane
+start_node
+
+step 'the chart installs, and the plugin registers itself'
+kubectl create secret generic glidefs-s3 -n kube-system --from-literal "AWS_ACCESS_KEY_ID=$AWS_ACCESS_KEY_ID" \
+    --from-literal "AWS_SECRET_ACCESS_KEY=$AWS_SECRET_ACCESS_KEY" --from-literal AWS_EC2_METADATA_DISABLED=true
+install_chart 1GiB
+start_native_controller
+eventually json_matches '.spec.drivers[0] | .name == "glidefs.csi" and .nodeID == "192.0.2.1"' get csinode n1
+eventually json_matches 'all(.status.containerStatuses[]; .ready)' driver
+refuses 401 curl -fsSk "https://192.0.2.1:$PORT/api/exports"
+kubectl exec -n kube-system daemonset/glidefs -- glidefs status
+kubectl apply --dry-run=server -f "$SOURCE/packaging/helm/example.yaml"
+
+step 'an unprivileged pod writes to a filesystem and to a block volume'
+claim files Filesystem
+claim raw Block
+jq -n --arg writer "$WRITER" '{apiVersion: "v1", kind: "Pod", metadata: {name: "writer"}, spec: {
+    hostNetwork: true, restartPolicy: "Never", terminationGracePeriodSeconds: 1, automountServiceAccountToken: false,
+    securityContext: {fsGroup: 2000}, volumes: [("files", "raw") | {name: ., persistentVolumeClaim: {claimName: .}}],
+    initContainers: [{name: "raw", image: "localhost/box:1", command: ["sh", "-c", "echo raw | dd of=/dev/raw conv=fsync"],
+        volumeDevices: [{name: "raw", devicePath: "/dev/raw"}]}],
+    containers: [{name: "main", image: "localhost/box:1", command: ["sh", "-c", $writer, "writer", "/data/records"],
+        securityContext: {runAsUser: 1000}, volumeMounts: [{name: "files", mountPath: "/data"}]}]}}' | apply
+attach
+advances output
+eventually json_matches '.pods[].volume[]? | select(.name == "files").capacityBytes > 50e6' kubectl get --raw /api/v1/nodes/n1/proxy/stats/summary
+
+step 'it sees no error while the plugin and the server are killed, and then replaced'
+node 1 'kill -KILL $(pidof glidefs glidefs-csi)'
+advances output
+pod=$(driver | jq -r .metadata.name)
+token=$(get secret -n kube-system glidefs-api | jq -r .data.token)
+install_chart 2GiB
+eventually json_matches ".metadata.name != \"$pod\" and all(.status.containerStatuses[]; .ready)" driver
+advances output
+json_matches ".data.token == \"$token\"" get secret -n kube-system glidefs-api
+
+step 'deleting the pod releases the volumes with all their data'
+records=$(output | tail -n 1)
+kubectl delete pod writer
+eventually json_matches '.items == []' get volumeattachments
+prints 0 node 1 'ls /sys/block/nbd*/pid /run/glidefs-csi/* 2>/dev/null | wc -l'
+for volume in files raw; do
+    json_matches '.owner_host == null' curl -fsSk -H "Authorization: Bearer $GLIDEFS_API_TOKEN" "$GLIDEFS_API/api/exports/csi-$volume/root"
+    nbdcopy "nbd+unix:///csi-$volume?socket=$WORK/n0/nbd.sock" "$volume.img"
+done
+prints raw head -n 1 raw.img
+e2fsck -fn files.img
+has_records <(debugfs -R 'cat records' files.img 2>/dev/null) "$records"
+step passed
