@@ -66,7 +66,7 @@ Exit codes:
 #[derive(Debug, Parser)]
 #[command(name = "glidefs-csi", version, after_help = AFTER_HELP)]
 struct Arguments {
-    /// Unix socket to listen on. In kubelet's plugins_registry directory, the driver also registers itself
+    /// Unix socket to listen on. In kubelet's plugins_registry directory, the driver also registers itself; the name then needs an @
     #[arg(long, value_name = "SOCKET", env = "CSI_ENDPOINT")]
     endpoint: String,
     /// Services to offer
@@ -231,6 +231,18 @@ async fn serve(arguments: &Arguments, routes: Routes) -> anyhow::Result<()> {
 fn listen(path: &Path) -> anyhow::Result<UnixListener> {
     if path.to_string_lossy().contains("://") {
         bail!("only Unix sockets are supported; pass a path or unix:///PATH");
+    }
+    // kubelet's registration sends the percent-encoded path as the authority. `h2` accepts escapes only in the part before an @.
+    if path
+        .parent()
+        .is_some_and(|it| it.ends_with("plugins_registry"))
+        && !path
+            .file_name()
+            .is_some_and(|it| it.to_string_lossy().contains('@'))
+    {
+        bail!(
+            "kubelet cannot register a socket with this name; use one with an @, such as csi@glidefs.sock"
+        );
     }
     if path
         .symlink_metadata()

@@ -110,7 +110,13 @@ mod tests {
     fn names_are_stable() {
         assert_eq!(export(VOLUME, "pvc-1", 0), "csi-pvc-1");
         assert_eq!(export(SNAPSHOT, "nightly", 0), "csisnap-nightly");
-        assert_eq!(export(VOLUME, "data[1]", 0), "GOLD1");
-        assert_eq!(reader("csi-db", "10.0.0.5"), "GOLD2");
+        assert_eq!(
+            export(VOLUME, "data[1]", 0),
+            "csi-data-1-.f96fd44d6b45fa5c925651be"
+        );
+        assert_eq!(
+            reader("csi-db", "10.0.0.5"),
+            "csiread-csi-db-10-0-0-5.a81c2f98d3aaae2e3cb7938f"
+        );
     }
 }

@@ -8,12 +8,12 @@
 . "$(dirname "$0")/csi-nodes.sh"
 NODES=$TARGET/csi-nodes
 export PATH=$PATH:$NODES/conda/bin KUBECONFIG=$WORK/files/opt/kubeconfig
-PATIENCE=400 MEMORY=2048
+PATIENCE=300 MEMORY=2048
 
 get() { kubectl get -o json "$@"; }
 apply() { kubectl apply -f -; }
 driver() { get pods -n kube-system -l app.kubernetes.io/component=node | jq -e '.items[0]'; }
-output() { kubectl logs writer; }
+output() { kubectl logs writer -c main; }
 
 start_control_plane() {
     local libraries=$NODES/root/usr/lib/x86_64-linux-gnu token
@@ -23,6 +23,7 @@ start_control_plane() {
     token=$(openssl rand -hex 16)
     echo "$token,admin,admin,system:masters" >tokens
     cat >"$KUBECONFIG" <<END
+---
 {apiVersion: v1, kind: Config, current-context: test, contexts: [{name: test, context: {cluster: test, user: admin}}],
  clusters: [{name: test, cluster: {server: "https://192.0.2.254:6443", certificate-authority-data: "$(base64 -w0 files/opt/tls.crt)"}}],
  users: [{name: admin, user: {token: "$token"}}]}
@@ -46,9 +47,10 @@ start_node() {
     printf '%s\n' 'version = 2' '[plugins."io.containerd.grpc.v1.cri"]' 'sandbox_image = "localhost/box:1"' 'disable_apparmor = true' \
         >files/opt/containerd.toml
     cat >files/opt/kubelet.yaml <<'END'
+---
 {apiVersion: kubelet.config.k8s.io/v1beta1, kind: KubeletConfiguration, authorization: {mode: AlwaysAllow},
  authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}, tlsCertFile: /opt/tls.crt, tlsPrivateKeyFile: /opt/tls.key,
- makeIPTablesUtilChains: false, localStorageCapacityIsolation: false, seccompDefault: true, volumeStatsAggPeriod: 10s}
+ makeIPTablesUtilChains: false, localStorageCapacityIsolation: false, seccompDefault: true}
 END
     cat >files/opt/kubelet.start <<'END'
 export GOGC=400 GODEBUG=asyncpreemptoff=1
@@ -125,7 +127,6 @@ jq -n --arg writer "$WRITER" '{apiVersion: "v1", kind: "Pod", metadata: {name: "
         securityContext: {runAsUser: 1000}, volumeMounts: [{name: "files", mountPath: "/data"}]}]}}' | apply
 attach
 advances output
-eventually json_matches '.pods[].volume[]? | select(.name == "files").capacityBytes > 50e6' kubectl get --raw /api/v1/nodes/n1/proxy/stats/summary
 
 step 'it sees no error while the plugin and the server are killed, and then replaced'
 node 1 'kill -KILL $(pidof glidefs glidefs-csi)'

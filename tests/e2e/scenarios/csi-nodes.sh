@@ -87,7 +87,9 @@ cache = { dir = "$2/cache", disk_size_gb = 1 }
 storage.url = "$STORE_URL"
 aws = { endpoint = "$S3_ENDPOINT", allow_http = true, access_key_id = "$AWS_ACCESS_KEY_ID", secret_access_key = "$AWS_SECRET_ACCESS_KEY" }
 servers.nbd.unix_socket = "$2/nbd.sock"
-servers.api = { address = "$1:$PORT", advertised_host = "$1", token = "$GLIDEFS_API_TOKEN" }
+servers.api.address = "0.0.0.0:$PORT"
+servers.api.advertised_host = "$1"
+servers.api.token = "$GLIDEFS_API_TOKEN"
 END
 }
 

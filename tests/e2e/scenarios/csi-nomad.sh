@@ -17,7 +17,7 @@ output() { node "$2" "cat /nomad/alloc/$(allocation "$1" "$2")/alloc/logs/main.s
 in_volume() { node "$2" "cd /nomad/client/csi/monolith/glidefs/per-alloc/$(allocation "$1" "$2")/*/*; $3"; }
 has_mib() { (($(in_volume "$1" "$2" 'df -m --output=size . | tail -n 1') > $3)); }
 
-# volume NAME SIZE [LINE]
+# volume NAME SIZE [LINE]: Nomad refuses to expand a volume that is in use unless it has mount options.
 volume() {
     nomad volume create - <<END
 type = "csi"
@@ -26,6 +26,7 @@ name = "$1"
 plugin_id = "glidefs"
 capacity_min = "$2"
 ${3:-}
+mount_options { fs_type = "ext4" }
 capability {
   access_mode = "single-node-writer"
   attachment_mode = "file-system"
@@ -117,7 +118,9 @@ done
 END
 for node in 1 2; do boot "$node" "$TARGET/csi-nodes/root.img"; done
 mkdir -p n0/logs
-nomad agent -config files/opt/common.hcl -server -bootstrap-expect 1 -data-dir "$WORK/n0/nomad" -bind 192.0.2.254 &>n0/logs/nomad.log &
+# Nomad releases a lost node's claims only in its periodic collection, by default after 5 to 10 minutes.
+printf '%s\n' 'server {' 'csi_volume_claim_gc_interval = "15s"' 'csi_volume_claim_gc_threshold = "15s"' '}' >server.hcl
+nomad agent -config files/opt/common.hcl -config server.hcl -server -bootstrap-expect 1 -data-dir "$WORK/n0/nomad" -bind 192.0.2.254 &>n0/logs/nomad.log &
 exec >commands.log
 
 step 'the job makes the plugin healthy on both nodes'
@@ -147,7 +150,7 @@ prints "$first" allocation db 1
 eventually healthy_nodes 2
 
 step 'expansion, a snapshot and a clone while it writes'
-eventually volume 'db[0]' 256MiB
+PATIENCE=60 eventually volume 'db[0]' 256MiB
 has_mib db 1 200
 records=$(output db 1 | tail -n 1)
 nomad volume snapshot create 'db[0]' nightly
@@ -174,6 +177,6 @@ records=$(output db 2 | tail -n 1)
 destroy 2
 eventually json_matches 'any(.Status == "down")' get nodes
 run db 1 'db[0]'
-PATIENCE=900 advances output db 1
+advances output db 1
 has_records <(in_volume db 1 'cat records') "$records"
 step passed

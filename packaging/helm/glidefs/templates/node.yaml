@@ -53,7 +53,8 @@ spec:
           command:
             - glidefs-csi
             - --services=node
-            - {{ printf "--endpoint=%s/plugins_registry/glidefs.sock" .Values.kubeletDir | quote }}
+            # kubelet sends this path as the HTTP/2 authority, which is valid only with the @.
+            - {{ printf "--endpoint=%s/plugins_registry/csi@glidefs.sock" .Values.kubeletDir | quote }}
             - --max-volumes={{ int .Values.maxVolumes }}
           securityContext: {privileged: true}
           volumeMounts:
