@@ -5,7 +5,7 @@ use axum::response::Redirect;
 use axum::routing::get;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-const FILES: [(&str, &str, &str); 10] = [
+const FILES: [(&str, &str, &str); 12] = [
     (
         "",
         "text/html; charset=utf-8",
@@ -22,6 +22,8 @@ const FILES: [(&str, &str, &str); 10] = [
     ("charts.js", SCRIPT, include_str!("../ui/charts.js")),
     ("lists.js", SCRIPT, include_str!("../ui/lists.js")),
     ("details.js", SCRIPT, include_str!("../ui/details.js")),
+    ("deployment.js", SCRIPT, include_str!("../ui/deployment.js")),
+    ("logs.js", SCRIPT, include_str!("../ui/logs.js")),
     ("kinds.js", SCRIPT, include_str!("../ui/kinds.js")),
     ("routes.js", SCRIPT, include_str!("../ui/routes.js")),
 ];

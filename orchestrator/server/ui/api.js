@@ -13,7 +13,7 @@ import { route } from "./routes.js";
  * @typedef {{name: string, role: "leads" | "votes" | "listens", resources: Resources, taken: Resources,
  *   cpu_overcommit: number, vms: number, labels: Labels, is_lost: boolean, is_draining: boolean,
  *   is_in_maintenance: boolean, conditions?: Record<string, string>}} ClusterNode
- * @typedef {Resources & {labels?: Labels, disks: {name: string, size_gb: number}[]}} VmSpec
+ * @typedef {Resources & {labels?: Labels, disks: {name: string, size_gb: number, from?: string}[]}} VmSpec
  * @typedef {Named & {phase: string, wanted: string, why: ?string, node: ?string,
  *   moving_to: ?string, migrated_bytes?: number, address: ?string, health: ?string, placement_reason?: string,
  *   salvage?: string[], spec: VmSpec}} Vm
@@ -31,7 +31,12 @@ import { route } from "./routes.js";
  * @typedef {{node: string, sequence: number, at_ms: number, version: number, start: string, duration_ms: number,
  *   error: ?string, output: string}} LogRecord
  * @typedef {Named & {rollout: string, why: ?string, revision: number, replicas: number,
- *   ready: number, updated: number}} Deployment
+ *   ready: number, updated: number, vms: string[], has_newer_image: boolean,
+ *   spec: {template: VmSpec & {autoscale?: Autoscale}}}} Deployment
+ * @typedef {{min: number, max: number, requests?: number, cpu_percent?: number, scale_down_after_s: number}} Autoscale
+ * @typedef {{name: string, taken_at: string}} Snapshot
+ * @typedef {{vm: string, generation: number, at_ms: number, text: string}} LogLine
+ * @typedef {{lines: LogLine[], warnings: string[]}} Log
  * @typedef {{at_ms: number, namespace?: string, about: string, what: string}} ClusterEvent
  * @typedef {{node: string, check: string, result: string, advice: ?string}} Diagnosis
  * @typedef {Record<string, string | number | null | undefined>} Query
@@ -44,6 +49,7 @@ import { route } from "./routes.js";
  */
 
 const TOKEN_KEY = "blixard-token";
+const IMAGE_PREFIX = "image:";
 const READ_TIMEOUT_MS = 20_000;
 
 /** The token lasts as long as the tab. `onEnd` gets the reason for a sign-out. */
@@ -62,16 +68,21 @@ export const session = {
 class ApiError extends Error {
   /**
    * @param {string} message
+   * @param {number} status
    * @param {string} [code] Stable across releases, unlike the message.
    */
-  constructor(message, code) {
+  constructor(message, status, code) {
     super(message);
+    this.status = status;
     this.code = code;
   }
 }
 
 /** @type {(error: unknown, code: string) => boolean} */
 export const hasCode = (error, code) => error instanceof ApiError && error.code === code;
+
+/** @param {unknown} error */
+export const isConflict = (error) => error instanceof ApiError && error.status === 409;
 
 /**
  * Throws the server's error unless the request succeeds. A rejected token ends the session.
@@ -103,7 +114,7 @@ export async function request(method, path, { query = {}, body } = {}) {
   const failure = await response.json().catch(() => ({}));
   const message = failure.error?.message ?? failure.message ?? `HTTP ${response.status}`;
   if (response.status === 401 && token === session.token()) session.end(message);
-  throw new ApiError(message, failure.error?.code);
+  throw new ApiError(message, response.status, failure.error?.code);
 }
 
 /**
@@ -173,6 +184,15 @@ export function consoleReader(vm) {
     cursor = JSON.parse(new TextDecoder().decode(bytes.subarray(0, newline)));
     return decoder.decode(bytes.subarray(newline + 1), { stream: true });
   };
+}
+
+/**
+ * The image that the root disk comes from, if there is one.
+ * @param {{spec: VmSpec}} vm
+ */
+export function imageOf({ spec }) {
+  const from = spec.disks[0]?.from;
+  return from?.startsWith(IMAGE_PREFIX) ? from.slice(IMAGE_PREFIX.length).replace("__", "/") : null;
 }
 
 /** @param {Usage} usage */

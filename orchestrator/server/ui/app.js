@@ -25,6 +25,15 @@ const CLUSTER_SECTIONS = [
   { id: "events", title: "Events", list: lists.events },
   { id: "health", title: "Health", list: lists.health, needsClusterToken: true },
 ];
+/** The IDs of the sections in each group of the menu. A kind that is not named here appears under "Other". */
+const MENU = {
+  "": ["overview"],
+  Workloads: ["vms", "deployments", "functions"],
+  Networking: ["services", "ingresses", "networks"],
+  Storage: ["volumes", "images", "buckets", "backups"],
+  Configuration: ["secrets", "gitops", "namespaces", "tokens"],
+  Cluster: ["nodes", "warmth", "events", "health"],
+};
 
 const root = document.documentElement;
 const main = el("main");
@@ -149,13 +158,33 @@ function showNavigation() {
   const { section, namespace } = route();
   /** @param {Section} target */
   const entry = ({ id, title }) => el("a", { href: href(id), ariaCurrent: id === section ? "page" : null }, title);
-  patch(nav, ...clusterSections().map(entry), el("hr"), ...(access.kinds ?? []).map(entry));
+  const groups = menuGroups().map(({ title, sections }) =>
+    title
+      ? el(
+          "div",
+          { role: "group", ariaLabel: title },
+          el("span", { ariaHidden: "true" }, title),
+          ...sections.map(entry),
+        )
+      : el("div", {}, ...sections.map(entry)),
+  );
+  patch(nav, ...groups);
 
   const names = new Set(access.namespaces?.map((it) => it.name));
   if (namespace) names.add(namespace);
   patch(switcher, new Option("All namespaces", ""), ...[...names].map((name) => new Option(name)));
   if (switcher.value !== (namespace ?? "")) switcher.value = namespace ?? "";
   switcher.hidden = !access.caller || access.caller.namespace !== null;
+}
+
+/** Leaves out the groups in which the token may read nothing. */
+function menuGroups() {
+  const all = [...clusterSections(), ...(access.kinds ?? [])];
+  const grouped = Object.values(MENU).flat();
+  const other = all.map((it) => it.id).filter((id) => !grouped.includes(id));
+  return Object.entries({ ...MENU, Other: other })
+    .map(([title, ids]) => ({ title, sections: ids.flatMap((id) => all.filter((it) => it.id === id)) }))
+    .filter((group) => group.sections.length > 0);
 }
 
 function clusterSections() {

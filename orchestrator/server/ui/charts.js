@@ -1,8 +1,8 @@
-// Rate charts, usage bars and the cache heat map. The API has only counters, so the browser keeps the history.
+// Charts, usage bars and the cache heat map. The API has only current values, so the browser keeps the history.
 
 /** @import {Activity, FunctionStatus, Warmth} from "./api.js" */
 /** @import {Columns} from "./dom.js" */
-import { get, invocations } from "./api.js";
+import { get, invocations, isConflict } from "./api.js";
 import { box, bytes, card, el, live, note, number, table } from "./dom.js";
 import { displayName, keyOf, link, parseKey } from "./routes.js";
 
@@ -10,16 +10,14 @@ const WINDOW_MS = 300_000;
 const WIDTH = 300;
 const HEIGHT = 60;
 
-/** Plots the total increase per second of a set of counters. */
-class RateChart {
-  /** @type {{at: number, rate: number}[]} */
+/** Plots the recent samples of one value. */
+class Chart {
+  /** @type {{at: number, value: number}[]} */
   #points = [];
-  /** @type {{at: number, counters: Map<string, number>} | undefined} */
-  #previous;
 
   /**
    * @param {string} title
-   * @param {(rate: number) => string} format
+   * @param {(value: number) => string} format
    */
   constructor(title, format) {
     this.title = title;
@@ -27,17 +25,12 @@ class RateChart {
   }
 
   /**
-   * Adds a sample and draws the chart. A counter that is new or was reset contributes nothing to this sample.
-   * @param {[key: string, value: number][]} counters
+   * Adds the sample, if there is one, and draws the chart.
+   * @param {number} [value]
    */
-  update(counters) {
+  plot(value) {
     const at = performance.now();
-    if (this.#previous) {
-      const before = this.#previous.counters;
-      const increase = sum(counters.map(([key, value]) => Math.max(0, value - (before.get(key) ?? value))));
-      this.#points.push({ at, rate: (1000 * increase) / (at - this.#previous.at) });
-    }
-    this.#previous = { at, counters: new Map(counters) };
+    if (value !== undefined) this.#points.push({ at, value });
     this.#points = this.#points.filter((point) => at - point.at <= WINDOW_MS);
     return this.#draw(at);
   }
@@ -46,19 +39,62 @@ class RateChart {
   #draw(now) {
     const latest = this.#points.at(-1);
     const spanMs = now - (this.#points[0]?.at ?? now);
-    const peak = Math.max(0, ...this.#points.map((point) => point.rate));
+    const peak = Math.max(0, ...this.#points.map((point) => point.value));
     const plot = svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" });
     if (spanMs > 0) {
       const line = this.#points
-        .map(({ at, rate }) => `${WIDTH * (1 - (now - at) / spanMs)},${HEIGHT * (1 - rate / (peak || 1))}`)
+        .map(({ at, value }) => `${WIDTH * (1 - (now - at) / spanMs)},${HEIGHT * (1 - value / (peak || 1))}`)
         .join(" ");
       plot.append(svg("polygon", { points: `0,${HEIGHT} ${line} ${WIDTH},${HEIGHT}` }));
       plot.append(svg("polyline", { points: line }));
     }
     const caption = `Peak of ${this.format(peak)} in the last ${Math.round(spanMs / 1000)} s`;
-    const value = box("figure", latest ? this.format(latest.rate) : "–");
+    const value = box("figure", latest ? this.format(latest.value) : "–");
     return card(this.title, value, plot, note(spanMs > 0 ? caption : "Collecting samples…"));
   }
+}
+
+/** Plots the total increase per second of a set of counters. */
+class RateChart extends Chart {
+  /** @type {{at: number, counters: Map<string, number>} | undefined} */
+  #previous;
+
+  /**
+   * Adds a sample and draws the chart. A counter that is new or was reset contributes nothing to this sample.
+   * @param {[key: string, value: number][]} counters
+   */
+  update(counters) {
+    const at = performance.now();
+    const before = this.#previous;
+    this.#previous = { at, counters: new Map(counters) };
+    if (!before) return this.plot();
+    const increase = sum(counters.map(([key, value]) => Math.max(0, value - (before.counters.get(key) ?? value))));
+    return this.plot((1000 * increase) / (at - before.at));
+  }
+}
+
+/**
+ * The resident memory of a VM's hypervisor, which can exceed the guest's memory.
+ * @type {(signal: AbortSignal, key: string) => HTMLElement}
+ */
+export function memoryChart(signal, key) {
+  const chart = new Chart("Memory use", bytes);
+  return live(signal, async () => {
+    try {
+      /** @type {{memory_bytes: number}} */
+      const usage = await get(`/v1/vms/${key}/usage`);
+      return chart.plot(usage.memory_bytes);
+    } catch (error) {
+      if (!isConflict(error)) throw error;
+      chart.plot(0);
+      return card(
+        chart.title,
+        box("figure", "–"),
+        svg("svg", { "aria-hidden": "true" }),
+        note("The VM is not running."),
+      );
+    }
+  });
 }
 
 /**

@@ -1,17 +1,16 @@
 // The pages of one VM and one function. Controls in an `operator` box are hidden from viewers.
 // Each `key` includes the namespace.
 
-/** @import {FunctionStatus, LogRecord, Obstacle, Verdict, Vm} from "./api.js" */
+/** @import {FunctionStatus, LogRecord, Obstacle, Snapshot, Verdict, Vm} from "./api.js" */
 /** @import {Columns} from "./dom.js" */
-import { consoleReader, get, getEvents, invocations, post, request } from "./api.js";
-import { activityCharts, invocationChart } from "./charts.js";
+import { consoleReader, get, getEvents, imageOf, invocations, post, request } from "./api.js";
+import { activityCharts, invocationChart, memoryChart } from "./charts.js";
 import {
   box,
   button,
   bytes,
   card,
   el,
-  errorText,
   facts,
   form,
   labels,
@@ -21,18 +20,18 @@ import {
   note,
   number,
   patch,
-  poll,
+  report,
   table,
   time,
 } from "./dom.js";
 import { EVENT_COLUMNS, vmState } from "./lists.js";
+import { clusterLog, logView } from "./logs.js";
 import { parseKey } from "./routes.js";
 
 const EVENT_ROWS = 8;
 const CONSOLE_POLL_MS = 500;
-const LOG_CHARS_MAX = 200_000;
-// biome-ignore lint/suspicious/noControlCharactersInRegex: it matches terminal escape sequences and control characters.
-const TERMINAL_CODES = /\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x07\x1b\n]*|\x1b[ -/]*[0-~]|[\x00-\x08\x0b-\x1f\x7f]/g;
+// Listing the snapshots of a VM can read the store.
+const SNAPSHOT_POLL_MS = 30_000;
 
 /** @type {Columns<Verdict>} */
 const VERDICT_COLUMNS = {
@@ -40,6 +39,12 @@ const VERDICT_COLUMNS = {
   Cached: (node) => `${bytes(node.cached_bytes)} (${node.cached_percent}%)`,
   "Free memory": (node) => mebibytes(node.free.memory_mb),
   Assessment: (node) => (node.why_not ? box("bad", obstacle(node.why_not)) : merits(node)),
+};
+
+/** @type {Columns<Snapshot>} */
+const SNAPSHOT_COLUMNS = {
+  Snapshot: (it) => it.name,
+  Taken: (it) => el("time", { dateTime: it.taken_at }, time(new Date(it.taken_at))),
 };
 
 /** @type {(signal: AbortSignal, key: string) => HTMLElement} */
@@ -68,10 +73,44 @@ export function vmPage(signal, key) {
   return box(
     "stack",
     card("Status", status, actions.element),
-    activityCharts(signal, key),
+    box("columns two-to-one", activityCharts(signal, key), memoryChart(signal, key)),
     box("columns", card("Placement", placement, ranking), card("Events", history)),
     vmConsole(signal, key),
+    vmLog(signal, key),
+    card(
+      "Snapshots",
+      box(
+        "bounded",
+        live(signal, () => snapshotTable(key), SNAPSHOT_POLL_MS),
+      ),
+    ),
   );
+}
+
+/** @param {string} key */
+async function snapshotTable(key) {
+  /** @type {Snapshot[]} */
+  const snapshots = await get(`/v1/vms/${key}/snapshots`);
+  snapshots.sort((a, b) => Date.parse(b.taken_at) - Date.parse(a.taken_at));
+  return snapshots.length > 0 ? table(SNAPSHOT_COLUMNS, snapshots) : note("No snapshots.");
+}
+
+/**
+ * Loads only while it is open, because each request reaches all nodes.
+ * @type {(signal: AbortSignal, key: string) => HTMLElement}
+ */
+function vmLog(signal, key) {
+  const summary = el("summary", {}, "Timestamped output, including earlier boots and other nodes");
+  const content = el("div");
+  const details = el("details", {}, summary, content);
+  let shown = new AbortController();
+  details.ontoggle = () => {
+    shown.abort();
+    shown = new AbortController();
+    const current = AbortSignal.any([signal, shown.signal]);
+    content.replaceChildren(details.open ? clusterLog(current, `/v1/vms/${key}/logs`, "vm") : "");
+  };
+  return card("Logs", details);
 }
 
 /** @param {Vm} vm */
@@ -84,6 +123,7 @@ function vmFacts(vm) {
     "Why this node": vm.placement_reason ?? null,
     Migration: vm.moving_to && `to ${vm.moving_to}, ${bytes(vm.migrated_bytes ?? 0)} sent`,
     Address: vm.address,
+    Image: imageOf(vm),
     vCPUs: vm.spec.cpus,
     Memory: mebibytes(vm.spec.memory_mb),
     Disks: vm.spec.disks.map((disk) => `${disk.name} (${mebibytes(disk.size_gb * 1024)})`).join(", ") || null,
@@ -106,10 +146,11 @@ function vmActions(key) {
   const states = Object.entries({ Start: "running", Suspend: "suspended", Sleep: "asleep", Stop: "stopped" }).map(
     ([label, wanted]) => ({ wanted, control: action(label, () => post(`${path}/want`, { wanted })) }),
   );
+  const restart = action("Restart", () => post(`${path}/restart`, {}));
   const target = el("select", { ariaLabel: "Migration target" });
   const migrate = action("Migrate", () => post(`${path}/migrate`, { to: target.value || null }));
   const cancel = action("Cancel migration", () => request("DELETE", `${path}/migrate`));
-  const toolbar = box("toolbar", ...states.map((state) => state.control), target, migrate, cancel);
+  const toolbar = box("toolbar", ...states.map((state) => state.control), restart, target, migrate, cancel);
   toolbar.hidden = true;
   return {
     element: box("operator", toolbar, outcome),
@@ -117,6 +158,7 @@ function vmActions(key) {
     setState(vm) {
       toolbar.hidden = false;
       for (const { wanted, control } of states) control.disabled = vm.wanted === wanted;
+      restart.disabled = vm.phase !== "running" || vm.wanted !== "running" || vm.moving_to !== null;
       migrate.disabled = vm.phase !== "running" || vm.moving_to !== null;
       cancel.hidden = vm.moving_to === null;
     },
@@ -244,45 +286,4 @@ function functionLogReader(key) {
 function formatRecord({ at_ms, node, version, start, duration_ms, output, error }) {
   const heading = `${time(at_ms)}  ${node}  version ${version}  ${start}  ${milliseconds(duration_ms)}`;
   return `${[heading, output.trimEnd(), error].filter(Boolean).join("\n")}\n`;
-}
-
-/**
- * Shows the end of a log, and follows it unless the user has scrolled up.
- * @param {AbortSignal} signal
- * @param {() => Promise<string>} read Returns the new output.
- * @param {number} [intervalMs]
- */
-function logView(signal, read, intervalMs) {
-  const text = new Text();
-  const screen = el("pre", { className: "log", role: "log", ariaLabel: "Output", tabIndex: 0 }, text);
-  // The raw output is kept, because a read can end inside an escape sequence.
-  let raw = "";
-  async function update() {
-    const output = await read();
-    if (!output) return;
-    const isAtEnd = screen.scrollHeight - screen.scrollTop - screen.clientHeight < 2;
-    raw = (raw + output).slice(-LOG_CHARS_MAX);
-    const plain = raw.replace(TERMINAL_CODES, "");
-    // Appending keeps the user's selection.
-    if (plain.startsWith(text.data)) text.appendData(plain.slice(text.length));
-    else text.data = plain;
-    if (isAtEnd) screen.scrollTop = screen.scrollHeight;
-  }
-  return el("div", {}, poll(signal, update, intervalMs), screen);
-}
-
-/**
- * Shows the progress of an action, and then its message or error.
- * @param {HTMLElement} outcome
- * @param {Promise<string>} action
- */
-async function report(outcome, action) {
-  outcome.className = "muted";
-  outcome.textContent = "Waiting for the response…";
-  try {
-    outcome.textContent = await action;
-  } catch (error) {
-    outcome.className = "error";
-    outcome.textContent = errorText(error);
-  }
 }

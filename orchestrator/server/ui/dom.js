@@ -151,6 +151,22 @@ function copyAttributes(source, target) {
   }
 }
 
+/**
+ * Shows the progress of an action, and then its message or error.
+ * @param {HTMLElement} outcome
+ * @param {Promise<string>} action
+ */
+export async function report(outcome, action) {
+  outcome.className = "muted";
+  outcome.textContent = "Waiting for the response…";
+  try {
+    outcome.textContent = await action;
+  } catch (error) {
+    outcome.className = "error";
+    outcome.textContent = errorText(error);
+  }
+}
+
 /** @param {unknown} error */
 export const errorText = (error) => (error instanceof Error ? error.message : String(error));
 

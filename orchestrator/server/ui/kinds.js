@@ -4,6 +4,7 @@
 /** @import {Child, Columns} from "./dom.js" */
 /** @import {Section} from "./app.js" */
 import { get, getPage, hasCode } from "./api.js";
+import { deploymentPage } from "./deployment.js";
 import { functionPage, vmPage } from "./details.js";
 import { box, card, el, facts, labels, live, mebibytes, note, patch, poll, table } from "./dom.js";
 import { DEPLOYMENT_COLUMNS, FUNCTION_COLUMNS, pagedList, QUOTA_COLUMNS, VM_COLUMNS } from "./lists.js";
@@ -19,7 +20,7 @@ const SPELLINGS = ["GitOps", "MTU", "TLS", "URL", "UTC", "VM", "VMs"];
 const CUSTOM = {
   vm: { columns: VM_COLUMNS, page: vmPage },
   function: { columns: FUNCTION_COLUMNS, page: functionPage },
-  deployment: { columns: DEPLOYMENT_COLUMNS },
+  deployment: { columns: DEPLOYMENT_COLUMNS, page: deploymentPage },
   namespace: { columns: QUOTA_COLUMNS },
 };
 

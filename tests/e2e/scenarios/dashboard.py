@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 from playwright.sync_api import Locator, Page, Route, expect, sync_playwright
@@ -32,15 +33,19 @@ def main() -> None:
             token_in_url,
             console,
             lifecycle,
+            vm_details,
             invoke,
             overview,
             themes,
+            menu,
             lists,
             faults,
             markup_in_fields,
             outage,
             paging,
             same_name,
+            deployment,
+            deployment_logs,
             kinds,
             viewer,
             namespace,
@@ -105,6 +110,28 @@ def lifecycle(page: Page) -> None:
     assert show_vm("web")["node"] == target
 
 
+def vm_details(page: Page) -> None:
+    blixard("vm", "snapshot", "create", "web", "before-restart")
+    page.reload()
+    expect(card(page, "Status")).to_contain_text("Imagebase")
+    expect(card(page, "Snapshots")).to_contain_text("before-restart")
+    expect(card(page, "Memory use")).to_contain_text(re.compile(r"[1-9][\d.]* MiB"))
+    generation = show_vm("web")["generation"]
+    click(page, "Restart")
+    expect(card(page, "Status")).to_contain_text("Restart requested")
+    wait_until(page, lambda: show_vm("web")["generation"] not in (None, generation))
+    blixard("vm", "start", "web")
+    blixard("vm", "exec", "web", "--", "sh", "-c", "echo second-boot >/dev/console")
+    card(page, "Logs").get_by_text("Timestamped output").click()
+    expect(card(page, "Logs").get_by_role("log")).to_contain_text("second-boot")
+    assert_fits_phone(page, "vm_narrow")
+
+    visit(page, "VMs", "db")
+    expect(card(page, "Memory use")).to_contain_text("not running")
+    expect(card(page, "Snapshots")).to_contain_text("No snapshots")
+    expect(page.get_by_role("button", name="Restart")).to_be_disabled()
+
+
 def invoke(page: Page) -> None:
     visit(page, "Functions", "hello")
     for event, outcome in (
@@ -148,13 +175,22 @@ def themes(page: Page) -> None:
     page.emulate_media(color_scheme="dark")
     expect(body).not_to_have_css("background-color", light)
     screenshot(page, "dark")
-    page.set_viewport_size({"width": 390, "height": 800})
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
-    screenshot(page, "narrow")
-    page.set_viewport_size({"width": 1280, "height": 1020})
+    assert_fits_phone(page, "narrow")
     click(page, "Theme")
     page.reload()
     expect(body).to_have_css("background-color", light)
+
+
+def menu(page: Page) -> None:
+    groups = page.get_by_role("navigation").get_by_role("group")
+    expect(groups).to_contain_text(
+        ["Workloads", "Networking", "Storage", "Configuration", "Cluster"]
+    )
+    expect(groups.first.get_by_role("link")).to_have_text(
+        ["VMs", "Deployments", "Functions"]
+    )
+    # A new kind needs a group in app.js.
+    expect(page.get_by_role("group", name="Other")).to_have_count(0)
 
 
 def lists(page: Page) -> None:
@@ -288,6 +324,126 @@ def same_name(page: Page) -> None:
     expect(card(page, "Quota usage")).to_contain_text("lab")
 
 
+def deployment(page: Page) -> None:
+    """`default` has a deployment of the same name, which must not change."""
+
+    def apply(version: str) -> None:
+        template = {
+            "image": "base",
+            "memory_mb": 128,
+            "health": {"port": 80, "interval_s": 1},
+            "command": ["sh", "-c", f"echo '{version} {MARKUP}'; exec httpd -f"],
+        }
+        spec = {"name": "shop", "replicas": 0, "drain_s": 0, "template": template}
+        call(page, "PUT", "/v1/deployments?namespace=retail", spec)
+
+    def confirm(button: str) -> None:
+        page.once("dialog", lambda dialog: dialog.accept())
+        click(page, button)
+
+    blixard("namespace", "create", "retail")
+    apply("first")
+    visit(page, "Deployments")
+    page.get_by_role("row").filter(has_text="retail").get_by_role("link").click()
+    status, replicas = card(page, "Status"), card(page, "Replicas")
+    count = page.get_by_role("spinbutton", name="Replicas")
+    expect(status).to_contain_text("Imagebase")
+    expect(replicas).to_contain_text("No replicas")
+    confirm("Roll back")
+    expect(status).to_contain_text("no earlier revision")
+
+    # A refresh keeps the typed number.
+    count.fill("1")
+    apply("second")
+    expect(status).to_contain_text("RolloutcompleteRevision2")
+    expect(count).to_have_value("1")
+    confirm("Roll back")
+    expect(status).to_contain_text(re.compile("rolled backReason.+Revision1"))
+    click(page, "Scale")
+    expect(status).to_contain_text("1 of 1")
+    first = replicas.get_by_role("link").inner_text()
+    expect(page.get_by_role("log")).to_contain_text(f"{first}  first {MARKUP}")
+
+    # Playwright dismisses this dialog.
+    click(page, "Restart")
+    expect(status).to_contain_text("Scaling to 1 requested")
+    confirm("Restart")
+    expect(status).to_contain_text("RolloutcompleteRevision3")
+    expect(replicas).not_to_contain_text(first)
+    expect(card(page, "Events")).to_contain_text("revision 3 rolled out")
+    expect(card(page, "Events")).to_contain_text(first)
+    expect(page.get_by_role("log")).to_contain_text(f"second {MARKUP}")
+    screenshot(page, "deployment_wide")
+    assert_fits_phone(page, "deployment_narrow")
+
+    second = replicas.get_by_role("link").inner_text()
+    replicas.get_by_role("link").click()
+    expect(page).to_have_title(f"retail/{second} · Blixard")
+    page.go_back()
+    expect(count).to_have_value("1")
+    count.fill("0")
+    confirm("Scale")
+    expect(replicas).to_contain_text("No replicas")
+    visit(page, "Deployments")
+    page.get_by_role("row").filter(has_text="default").get_by_role("link").click()
+    expect(status).to_contain_text("Revision1Ready0 of 0")
+    call(page, "DELETE", "/v1/deployments/retail__shop", {})
+
+
+def deployment_logs(page: Page) -> None:
+    """No node is lost and nothing autoscales, so the responses are replaced."""
+
+    def line(vm: str, at_ms: int, text: str) -> dict[str, object]:
+        return {"vm": vm, "generation": 1, "at_ms": at_ms, "text": text}
+
+    def respond(route: Route) -> None:
+        modes.append("live=true" in route.request.url)
+        stored = [] if modes[-1] else [line("lost", 1, "from the store\n")]
+        warnings = [] if modes[-1] else [MARKUP]
+        route.fulfill(json={"lines": stored + lines[-200:], "warnings": warnings})
+
+    def add_rules(route: Route) -> None:
+        status = route.fetch().json()
+        rules = {"min": 0, "max": 5, "requests": 20, "scale_down_after_s": 300}
+        status["spec"]["template"]["autoscale"] = rules
+        route.fulfill(json=status)
+
+    modes: list[bool] = []
+    lines = [line("up", 2, "twice\r\n")] * 2
+    logs_path = re.compile(r"/v1/deployments/default__shop/logs\?")
+    status_path = re.compile(r"/v1/deployments/default__shop(\?|$)")
+    visit(page, "Deployments")
+    page.route(logs_path, respond)
+    page.route(status_path, add_rules)
+    page.get_by_role("row").filter(has_text="default").get_by_role("link").click()
+    log = page.get_by_role("log")
+    expect(card(page, "Status")).to_contain_text(
+        "0 to 5 replicasTarget per replica: 20 concurrent requests."
+    )
+    expect(log).to_contain_text("from the store")
+    lines.append(line("up", 3, f"\x1b[31m{MARKUP}\x1b[0m\nnext row"))
+    expect(log).to_contain_text("next row")
+    rows = [row.split("  ", 1)[1] for row in log.inner_text().splitlines()]
+    expected = ["twice", "twice", MARKUP, "next row"]
+    assert rows == ["lost  from the store", *(f"up  {it}" for it in expected)], rows
+    assert not modes[0] and all(modes[1:]), modes
+    expect(card(page, "Logs")).to_contain_text(f"Warning: {MARKUP}")
+    screenshot(page, "autoscale")
+
+    lines += [line("up", 4, f"line {number}\n") for number in range(300)]
+    expect(log).to_contain_text("line 299")
+    assert len(log.inner_text().splitlines()) == 200
+    log.evaluate("log => log.scrollTo(0, 0)")
+    lines.append(line("up", 5, "after the pause\n"))
+    expect(card(page, "Logs")).to_contain_text("Paused")
+    expect(log).not_to_contain_text("after the pause")
+    log.evaluate("log => log.scrollTo(0, log.scrollHeight)")
+    expect(log).to_contain_text("after the pause")
+    visit(page, "Overview")
+    page.unroute(logs_path)
+    page.unroute(status_path)
+
+
 def kinds(page: Page) -> None:
     """The server has no widgets, so that kind is added to its responses."""
 
@@ -305,6 +461,7 @@ def kinds(page: Page) -> None:
     page.route(re.compile(r"/v1/widgets\?"), lambda route: route.fulfill(json=[widget]))
     page.route("**/v1/widgets/knob", lambda route: route.fulfill(json=widget))
     page.reload()
+    expect(page.get_by_role("group", name="Other")).to_contain_text("Widgets")
     visit(page, "Widgets", "knob")
     expect(card(page, "Status")).to_contain_text(f"Color{MARKUP}")
 
@@ -322,6 +479,11 @@ def viewer(page: Page) -> None:
         expect(card(page, "Status")).to_contain_text("Memory")
         expect(page.get_by_role("log")).not_to_be_empty()
         expect(page.get_by_role("main").get_by_role("button")).to_have_count(0)
+    visit(page, "Deployments", "shop")
+    expect(card(page, "Status")).to_contain_text("Revision")
+    expect(card(page, "Logs")).to_contain_text("No output yet")
+    expect(page.get_by_role("main").get_by_role("button")).to_have_count(0)
+    expect(page.get_by_role("spinbutton")).to_have_count(0)
     blixard("token", "revoke", "support")
     expect(page.get_by_label("API token")).to_be_focused()
 
@@ -369,7 +531,9 @@ def watch_for_problems(page: Page) -> list[object]:
 
 def serve_from_directory(route: Route) -> None:
     name = route.request.url.split("/ui/")[1] or "index.html"
-    headers = route.fetch().headers
+    # The binary may lack a new file, so every script gets the headers of app.js.
+    url = re.sub(r"[\w-]+\.js$", "app.js", route.request.url)
+    headers = route.fetch(url=url).headers
     del headers["content-length"]
     route.fulfill(headers=headers, body=Path(os.environ["UI"], name).read_bytes())
 
@@ -377,6 +541,21 @@ def serve_from_directory(route: Route) -> None:
 def screenshot(page: Page, name: str) -> None:
     if directory := os.environ.get("SCREENSHOTS"):
         page.screenshot(path=Path(directory, f"{name}.png"), full_page=True)
+
+
+def assert_fits_phone(page: Page, name: str) -> None:
+    page.set_viewport_size({"width": 390, "height": 800})
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    screenshot(page, name)
+    page.set_viewport_size({"width": 1280, "height": 1020})
+
+
+def wait_until(page: Page, condition: Callable[[], bool]) -> None:
+    for _ in range(TIMEOUT_MS // 500):
+        if condition():
+            return
+        page.wait_for_timeout(500)
+    raise TimeoutError
 
 
 def card(page: Page, title: str) -> Locator:
