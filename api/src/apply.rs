@@ -41,6 +41,9 @@ pub struct Declaration {
     pub spec: Value,
     /// Of an image's table or a function's code. Another digest than the cluster's needs an upload.
     pub digest: Option<Name>,
+    /// For a container VM whose image has no version: replace its root disk if the image has a newer version.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_image: bool,
 }
 
 /// What an apply did, or would do, to one resource.
@@ -84,6 +87,7 @@ impl Declaration {
             kind: kind.to_owned(),
             spec,
             digest: None,
+            follows_image: false,
         }
     }
 
@@ -104,5 +108,42 @@ impl Outcome {
     /// `KIND/NAME`.
     pub fn reference(&self) -> String {
         format!("{}/{}", self.kind, self.name)
+    }
+}
+
+/// These fields are long or may hold secrets, so a change does not show their values.
+const HIDDEN: [&str; 5] = ["env", "ssh_keys", "tls", "user_data", "value"];
+
+/// The fields that differ, as `cpus: 1 -> 2`.
+pub fn differences(old: &Value, new: &Value) -> Vec<String> {
+    let fields = [old, new]
+        .into_iter()
+        .filter_map(Value::as_object)
+        .flat_map(|it| it.keys());
+    let changed = BTreeSet::from_iter(fields)
+        .into_iter()
+        .filter(|it| old[it] != new[it]);
+    let lines = changed.flat_map(|field| match field.as_str() {
+        "template" => differences(&old[field], &new[field]),
+        hidden if HIDDEN.contains(&hidden) => vec![format!("{field}: changed")],
+        _ => vec![format!("{field}: {} -> {}", old[field], new[field])],
+    });
+    lines.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_difference_names_its_field_and_hides_secrets() {
+        let old = json!({"cpus": 1, "same": 1, "template": {"env": {"KEY": "old"}}});
+        let new = json!({"cpus": 2, "same": 1, "idle": 5, "template": {"env": {"KEY": "new"}}});
+        assert_eq!(
+            differences(&old, &new),
+            ["cpus: 1 -> 2", "idle: null -> 5", "env: changed"]
+        );
     }
 }

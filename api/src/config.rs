@@ -226,6 +226,31 @@ pub struct HostConfig {
     pub cache: CacheConfig,
     /// The PCI devices that guests can get, by a name such as `gpu`. Devices with one name are interchangeable.
     pub devices: BTreeMap<Name, Vec<PciAddress>>,
+    pub acme: Option<AcmeConfig>,
+    pub logs: LogsConfig,
+}
+
+/// The certificate authority of ingress routes with `acme`. Setting it accepts that authority's terms of service.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct AcmeConfig {
+    /// Such as `https://acme-v02.api.letsencrypt.org/directory`.
+    pub directory: String,
+    pub email: Option<String>,
+    /// PEM certificates to trust for the directory, besides those of the system.
+    pub ca_file: Option<PathBuf>,
+}
+
+/// Where this node sends the output of its VMs and the access log of its ingress.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct LogsConfig {
+    /// The base URL of an OTLP/HTTP receiver, such as `http://127.0.0.1:4318`.
+    pub otlp_endpoint: Option<String>,
+    /// Sent with each request, such as `{ authorization = "Bearer TOKEN" }`.
+    pub otlp_headers: BTreeMap<String, crate::function::SecretValue>,
 }
 
 impl HostConfig {
@@ -240,6 +265,32 @@ impl HostConfig {
             .any(|it| functions.devices.contains_key(it))
         {
             return Err("a name in [devices] is also in `functions.devices`; remove it there");
+        }
+        let has_scheme = |url: &str, schemes: &[&str]| {
+            url.parse::<hyper::Uri>()
+                .is_ok_and(|it| it.scheme_str().is_some_and(|it| schemes.contains(&it)))
+        };
+        if self
+            .acme
+            .as_ref()
+            .is_some_and(|it| !has_scheme(&it.directory, &["https"]))
+        {
+            return Err("`acme.directory` must be an https:// URL");
+        }
+        if self
+            .logs
+            .otlp_endpoint
+            .as_ref()
+            .is_some_and(|it| !has_scheme(it, &["http", "https"]))
+        {
+            return Err("`logs.otlp_endpoint` must be a URL such as http://127.0.0.1:4318");
+        }
+        let is_header = |(name, value): (&String, &crate::function::SecretValue)| {
+            name.parse::<hyper::header::HeaderName>().is_ok()
+                && value.0.parse::<hyper::header::HeaderValue>().is_ok()
+        };
+        if !self.logs.otlp_headers.iter().all(is_header) {
+            return Err("`logs.otlp_headers` has a name or value that HTTP does not allow");
         }
         self.cache.check()
     }
@@ -426,7 +477,7 @@ impl Config {
 fn parse(text: &str) -> Result<(Config, HostConfig), toml::de::Error> {
     let mut root = toml::de::DeTable::parse(text)?;
     let host = HostConfig::deserialize(toml::Deserializer::from(root.clone()))?;
-    for table in ["cache", "devices"] {
+    for table in ["acme", "cache", "devices", "logs"] {
         root.get_mut().remove(table);
     }
     Ok((Config::deserialize(toml::Deserializer::from(root))?, host))

@@ -97,6 +97,16 @@ pub struct VmSettings {
     /// How many of its node's PCI devices the VM gets, by their name in the node's `[devices]` table.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<Name, u32>,
+    /// The secret that each file in `/run/secrets` holds. That directory is a tmpfs.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub secret_files: BTreeMap<String, Name>,
+    /// The TCP ports that the nodes open only on a loopback address, such as `{ 8080 = "127.0.0.1" }`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub listen_on: BTreeMap<String, std::net::IpAddr>,
+    /// Only for the template of a deployment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub autoscale: Option<Box<crate::deployment::Autoscale>>,
 }
 
 /// A directory that the guest mounts over virtiofs.
@@ -206,6 +216,7 @@ impl VmDefinition {
             settings: self.settings.clone(),
         };
         fork.settings.udp_ports.clear();
+        fork.settings.listen_on.clear();
         fork.follow_renamed_disks(&self.spec);
         Ok(fork)
     }
@@ -233,6 +244,8 @@ impl VmDefinition {
             .and(settings.check_hypervisor(spec))
             .and(settings.check_mounts(spec))
             .and(settings.check_udp_ports())
+            .and(settings.check_listen_on())
+            .and(settings.check_secret_files())
             .and(
                 settings
                     .egress
@@ -263,6 +276,8 @@ impl VmSettings {
         *self
             == Self {
                 egress: self.egress.clone(),
+                udp_ports: self.udp_ports.clone(),
+                listen_on: self.listen_on.clone(),
                 ..other.clone()
             }
     }
@@ -272,7 +287,7 @@ impl VmSettings {
         self.hostname.is_some()
             || self.user_data.is_some()
             || !self.shares.is_empty()
-            || !self.secrets.is_empty()
+            || self.used_secrets().next().is_some()
             || self.user.is_some()
             || self.needs_current_init()
             || !(self.ssh_keys.is_empty() && self.command.is_empty() && self.env.is_empty())
@@ -313,6 +328,42 @@ impl VmSettings {
             mounted.count() == self.mounts.len(),
             "mounts",
             "each must name a different one of the VM's `disks`, and not the first",
+        )
+    }
+
+    /// The secrets of its variables and files.
+    pub fn used_secrets(&self) -> impl Iterator<Item = &Name> {
+        self.secrets.values().chain(self.secret_files.values())
+    }
+
+    fn check_secret_files(&self) -> Result<(), Violation> {
+        // The files travel on a FAT filesystem, which ignores case and trailing dots.
+        let is_file = |name: &str| {
+            (1..=64).contains(&name.len())
+                && !name.starts_with('.')
+                && !name.ends_with('.')
+                && name
+                    .bytes()
+                    .all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-'))
+        };
+        require(
+            self.secret_files.len() <= 32 && self.secret_files.keys().all(|it| is_file(it)),
+            "secret_files",
+            "use at most 32, each with a file name in /run/secrets such as db_password: lowercase letters, digits, `.`, `_` and `-`",
+        )
+    }
+
+    fn check_listen_on(&self) -> Result<(), Violation> {
+        let is_port = |text: &str| {
+            text.parse::<NonZeroU16>()
+                .is_ok_and(|it| it.to_string() == text)
+        };
+        require(
+            self.listen_on
+                .iter()
+                .all(|(port, address)| is_port(port) && address.is_loopback()),
+            "listen_on",
+            "each must give a port a loopback address, such as { 8080 = \"127.0.0.1\" }; for another address, set `ports_on` on the nodes",
         )
     }
 

@@ -1,5 +1,7 @@
 //! Replicated VMs with rolling updates.
 
+use std::num::NonZeroU32;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -32,6 +34,64 @@ struct WrittenDeployment {
     timeout_s: Option<u32>,
     drain_s: Option<u32>,
     template: serde_json::Map<String, serde_json::Value>,
+    /// Stored in the template, because [`DeploymentSpec`] is released and cannot gain a field.
+    autoscale: Option<Autoscale>,
+}
+
+/// Sets a deployment's `replicas` by its load. With both targets, the one that needs more replicas wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Autoscale {
+    /// With 0, an idle deployment has no replica, and the next request starts one.
+    #[serde(default = "default_min")]
+    pub min: u32,
+    pub max: u32,
+    /// The concurrent requests and connections that one replica should get through its services.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u32>)]
+    pub requests: Option<NonZeroU32>,
+    /// The share of its vCPUs that one replica should use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u32>)]
+    pub cpu_percent: Option<NonZeroU32>,
+    /// How long the load must stay lower before replicas are removed.
+    #[serde(default = "default_scale_down_after_s")]
+    pub scale_down_after_s: u32,
+}
+
+fn default_min() -> u32 {
+    1
+}
+
+fn default_scale_down_after_s() -> u32 {
+    300
+}
+
+impl Autoscale {
+    fn check(&self, min_available: Option<u32>) -> Result<(), crate::definition::Violation> {
+        require(
+            (self.min.max(1)..=1000).contains(&self.max),
+            "autoscale.max",
+            "must be 1 to 1000, and at least `min`",
+        )?;
+        require(
+            self.requests.or(self.cpu_percent).is_some()
+                && self.cpu_percent.is_none_or(|it| it.get() <= 100),
+            "autoscale",
+            "needs a target: `requests`, or a `cpu_percent` of 1 to 100",
+        )?;
+        require(
+            self.scale_down_after_s <= 86_400,
+            "autoscale.scale_down_after_s",
+            "must be at most 86400",
+        )?;
+        require(
+            min_available <= Some(self.min),
+            "min_available",
+            "must be at most `autoscale.min`",
+        )
+    }
 }
 
 impl TryFrom<WrittenDeployment> for DeploymentSpec {
@@ -40,11 +100,17 @@ impl TryFrom<WrittenDeployment> for DeploymentSpec {
     fn try_from(mut it: WrittenDeployment) -> Result<Self, String> {
         it.template
             .insert("name".to_owned(), it.name.as_str().into());
+        it.template.extend(
+            it.autoscale
+                .map(|it| ("autoscale".to_owned(), serde_json::json!(it))),
+        );
         let template = serde_json::from_value(it.template.into())
             .map_err(|error| format!("template: {error}"))?;
         let spec = Self {
             name: it.name,
-            replicas: it.replicas.unwrap_or(1),
+            replicas: it
+                .replicas
+                .unwrap_or(it.autoscale.map_or(1, |it| it.min.max(1))),
             min_available: it.min_available,
             timeout_s: it.timeout_s.unwrap_or(300),
             drain_s: it.drain_s.unwrap_or(5),
@@ -57,7 +123,14 @@ impl TryFrom<WrittenDeployment> for DeploymentSpec {
 }
 
 impl DeploymentSpec {
+    pub fn autoscale(&self) -> Option<&Autoscale> {
+        self.template.settings.autoscale.as_deref()
+    }
+
     fn check(&self) -> Result<(), crate::definition::Violation> {
+        self.autoscale()
+            .iter()
+            .try_for_each(|it| it.check(self.min_available))?;
         require(self.replicas <= 1000, "replicas", "must be at most 1000")?;
         require(
             self.min_available <= Some(self.replicas),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -239,6 +240,32 @@ pub struct FunctionRef {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SecretValue(pub String);
 
+impl SecretValue {
+    /// A binary value is this prefix and Base64. Text cannot contain NUL, so it never starts like this.
+    const BINARY: &str = "\0base64:";
+
+    pub fn from_bytes(bytes: &[u8]) -> Self {
+        Self(match str::from_utf8(bytes) {
+            Ok(text) if !text.contains('\0') => text.to_owned(),
+            _ => format!("{}{}", Self::BINARY, BASE64_STANDARD.encode(bytes)),
+        })
+    }
+
+    pub fn is_binary(&self) -> bool {
+        self.0.contains('\0')
+    }
+
+    /// `None` if the value is neither text nor in the binary form.
+    pub fn to_bytes(&self) -> Option<Vec<u8>> {
+        match self.is_binary() {
+            true => BASE64_STANDARD
+                .decode(self.0.strip_prefix(Self::BINARY)?)
+                .ok(),
+            false => Some(self.0.clone().into()),
+        }
+    }
+}
+
 impl fmt::Debug for SecretValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("<secret>")
@@ -334,6 +361,8 @@ impl FunctionSpec {
         let (host, port) = authority.split_once(':').unwrap_or((authority, "80"));
         let given = |it: &str| (!it.is_empty()).then(|| it.to_owned());
         let mut ingress = IngressSpec {
+            acme: false,
+            redirect_https: None,
             name: self.name.clone(),
             host: given(host),
             path: given(path),

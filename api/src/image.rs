@@ -20,9 +20,11 @@ pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// The kernel command line of the built-in and OCI images. Those of version 0.2.0 have only `quiet`.
 pub const COMMAND_LINE: &str = "quiet blixard.init=2";
+/// Marks an image whose init script mounts `secret_files`.
+const SECRET_FILES_ARGUMENT: &str = "blixard.secret_files";
 /// Records a `VOLUME` of an OCI image in its kernel command line, which is the only free-form field of an [`Image`].
 const VOLUME_ARGUMENT: &str = "blixard.volume=";
-const VOLUME_ARGUMENTS_BYTES_MAX: usize = 512;
+const VOLUME_ARGUMENTS_BYTES_MAX: usize = 512 + 1 + SECRET_FILES_ARGUMENT.len();
 
 /// The program that decompresses a file with this beginning, when it is run with `-dc`.
 pub fn decompressor(head: &[u8]) -> Option<&'static str> {
@@ -49,13 +51,16 @@ pub fn command_line_with<'a>(volumes: impl Iterator<Item = &'a String>) -> Strin
             it.replace('%', "%25").replace(' ', "%20")
         )
     });
-    encoded.fold(COMMAND_LINE.to_owned(), |line, it| {
-        if line.len() + it.len() > VOLUME_ARGUMENTS_BYTES_MAX {
-            line
-        } else {
-            line + &it
-        }
-    })
+    encoded.fold(
+        format!("{COMMAND_LINE} {SECRET_FILES_ARGUMENT}"),
+        |line, it| {
+            if line.len() + it.len() > VOLUME_ARGUMENTS_BYTES_MAX {
+                line
+            } else {
+                line + &it
+            }
+        },
+    )
 }
 
 /// `NAME` or `NAME:latest` for the newest version, or `NAME:VERSION`.
@@ -157,6 +162,18 @@ pub struct Image {
 }
 
 impl Image {
+    /// Whether Blixard's init script boots it, as it does an OCI image. Version 0.2.0 left no mark other than `quiet`.
+    pub fn has_blixard_init(&self) -> bool {
+        self.parts.contains_key(&Part::Kernel)
+            && (self.command_line.starts_with(COMMAND_LINE) || self.command_line == "quiet")
+    }
+
+    pub fn supports_secret_files(&self) -> bool {
+        self.command_line
+            .split(' ')
+            .any(|it| it == SECRET_FILES_ARGUMENT)
+    }
+
     /// The paths that an OCI image declares with `VOLUME`.
     pub fn volumes(&self) -> impl Iterator<Item = String> {
         let paths = self

@@ -15,6 +15,7 @@ pub mod hardware;
 pub mod image;
 pub mod kinds;
 pub mod lambda;
+pub mod logs;
 pub mod model;
 pub mod namespace;
 pub mod network;

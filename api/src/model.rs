@@ -471,6 +471,12 @@ pub(crate) struct WrittenVm {
     egress: Option<Box<crate::egress::Egress>>,
     #[serde(default)]
     devices: BTreeMap<Name, u32>,
+    #[serde(default)]
+    secret_files: BTreeMap<String, Name>,
+    #[serde(default)]
+    #[schema(value_type = BTreeMap<String, String>)]
+    listen_on: BTreeMap<String, std::net::IpAddr>,
+    autoscale: Option<Box<crate::deployment::Autoscale>>,
 }
 
 impl WrittenVm {
@@ -620,6 +626,9 @@ impl TryFrom<WrittenVm> for VmDefinition {
             udp_ports: written.udp_ports,
             egress: written.egress,
             devices: written.devices,
+            secret_files: written.secret_files,
+            listen_on: written.listen_on,
+            autoscale: written.autoscale,
         });
         let definition = Self { spec, settings };
         definition.check().map(|()| definition)

@@ -74,7 +74,7 @@ pub struct IngressSpec {
     pub host: Option<String>,
     /// A prefix of whole path segments. By default, any path.
     pub path: Option<String>,
-    /// Exactly one of `service` and `function` is set.
+    /// Exactly one of `service`, `function` and `redirect_https` is set.
     pub service: Option<Name>,
     #[schema(value_type = Option<String>)]
     pub function: Option<crate::function::FunctionRef>,
@@ -82,6 +82,13 @@ pub struct IngressSpec {
     #[schema(value_type = Option<u16>)]
     pub listen: Option<NonZeroU16>,
     pub tls: Option<Tls>,
+    /// The cluster obtains and renews the certificate of `host`. Responses then show it in `tls`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub acme: bool,
+    /// Redirects each request to HTTPS on this port, as clients see it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u16>)]
+    pub redirect_https: Option<NonZeroU16>,
 }
 
 /// A certificate chain and its private key, in PEM. Responses leave the key empty.
@@ -99,8 +106,12 @@ impl std::fmt::Debug for Tls {
 }
 
 impl IngressSpec {
+    pub fn has_tls(&self) -> bool {
+        self.tls.is_some() || self.acme
+    }
+
     pub fn port(&self) -> NonZeroU16 {
-        let standard = NonZeroU16::new(if self.tls.is_some() { 443 } else { 80 });
+        let standard = NonZeroU16::new(if self.has_tls() { 443 } else { 80 });
         self.listen.or(standard).expect("80 and 443 are not zero")
     }
 
@@ -142,6 +153,8 @@ impl IngressSpec {
             .host
             .as_ref()
             .map(|it| it.trim_end_matches('.').to_ascii_lowercase());
+        // A response has the obtained certificate, and can be sent back as it is.
+        self.tls.take_if(|it| self.acme && it.key.is_empty());
         if let Some(tls) = &mut self.tls {
             // One file often holds the key too, and responses include this field.
             let blocks = tls
@@ -160,8 +173,24 @@ impl IngressSpec {
     }
 
     pub fn check(&self) -> Result<(), &'static str> {
-        if self.service.is_some() == self.function.is_some() {
-            return Err("set either `service` or `function`");
+        let targets = [
+            self.service.is_some(),
+            self.function.is_some(),
+            self.redirect_https.is_some(),
+        ];
+        if targets.iter().filter(|it| **it).count() != 1 {
+            return Err("set either `service` or `function`, or else `redirect_https`");
+        }
+        if self.redirect_https.is_some() && self.has_tls() {
+            return Err(
+                "`redirect_https` is for a route without TLS; add a second route for HTTPS",
+            );
+        }
+        let is_domain = |it: &String| !it.starts_with('*') && it.parse::<Ipv4Addr>().is_err();
+        if self.acme && (self.tls.is_some() || !self.host.as_ref().is_some_and(is_domain)) {
+            return Err(
+                "`acme` needs a `host` that is not a wildcard or an address, and no certificate of your own",
+            );
         }
         let is_host = |host: &str| {
             host.len() <= 253

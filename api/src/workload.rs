@@ -43,6 +43,18 @@ pub enum WorkloadState {
     Finished,
 }
 
+/// What a VM has used since it started on its node.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct VmUsage {
+    pub cpu_ms: u64,
+    /// The resident memory of its hypervisor.
+    pub memory_bytes: u64,
+    /// Only QEMU counts reads.
+    pub read_bytes: Option<u64>,
+    pub written_bytes: u64,
+}
+
 impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = match self.state {

@@ -8,6 +8,7 @@ pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod guest;
 pub(crate) mod login;
+pub(crate) mod logs;
 pub(crate) mod recovery;
 pub(crate) mod snapshot;
 pub(crate) mod top;

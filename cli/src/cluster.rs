@@ -262,7 +262,7 @@ pub(crate) async fn nodes(context: &Context, watch: bool) -> Ended {
     read::show(watch, get, |nodes| print(context, nodes)).await
 }
 
-fn print(context: &Context, nodes: &Reading<Vec<NodeStatus>>) {
+pub(crate) fn print(context: &Context, nodes: &Reading<Vec<NodeStatus>>) {
     if context.json {
         return nodes.print_json();
     }

@@ -1,6 +1,7 @@
 //! Parses sizes, disks, ports and paths as users of kubectl and Incus write them.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
@@ -82,22 +83,90 @@ pub(crate) fn mount_point(text: &str) -> Result<String, String> {
     }
 }
 
-/// `LISTEN:TO`, or one number for both, with an optional `/tcp` or `/udp`. Also returns whether it is UDP.
-pub(crate) fn port(text: &str) -> Result<(Value, bool), String> {
+/// A forwarded port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Port {
+    pub(crate) entry: Value,
+    pub(crate) is_udp: bool,
+    /// The loopback address that it is limited to.
+    pub(crate) address: Option<IpAddr>,
+}
+
+/// `[ADDRESS:]LISTEN:TO`, or one number for both ports, with an optional `/tcp` or `/udp`.
+pub(crate) fn port(text: &str) -> Result<Port, String> {
+    let invalid = || {
+        format!(
+            "`{text}` is not a pair of ports; write it as 8080:80, 127.0.0.1:8080:80 or 5353:53/udp"
+        )
+    };
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let (listen, to) = ports.split_once(':').unwrap_or((ports, ports));
-    match (
+    let mut parts = ports.rsplitn(3, ':');
+    let to = parts.next().unwrap_or_default();
+    let listen = parts.next().unwrap_or(to);
+    let address = parts.next().map(|it| {
+        it.trim_matches(['[', ']'])
+            .replace("localhost", "127.0.0.1")
+            .parse::<IpAddr>()
+    });
+    let address = address
+        .transpose()
+        .map_err(|_address| invalid())?
+        .filter(|it| !it.is_unspecified());
+    let (Ok(listen), Ok(to), protocol @ ("tcp" | "udp")) = (
         listen.parse::<NonZeroU16>(),
         to.parse::<NonZeroU16>(),
         &*protocol.to_lowercase(),
-    ) {
-        (Ok(listen), Ok(to), protocol @ ("tcp" | "udp")) => {
-            Ok((json!({"listen": listen, "to": to}), protocol == "udp"))
-        }
-        _ => Err(format!(
-            "`{text}` is not a pair of ports; write it as 8080:80 or 5353:53/udp"
-        )),
+    ) else {
+        return Err(invalid());
+    };
+    if address.is_some_and(|it| protocol == "udp" || !it.is_loopback()) {
+        return Err("only a TCP port can have an address, and only a loopback one; for another, set `ports_on` on the nodes".to_owned());
     }
+    Ok(Port {
+        entry: json!({"listen": listen, "to": to}),
+        is_udp: protocol == "udp",
+        address,
+    })
+}
+
+/// `KEY=VALUE`, or `KEY` for its value in this shell.
+pub(crate) fn variable(text: &str) -> Result<(String, String), String> {
+    label(text).or_else(|_alone| {
+        let value = inherited(text).ok_or_else(|| {
+            format!("{text} is not set in this shell; export it, or write {text}=VALUE")
+        })?;
+        Ok((text.to_owned(), value))
+    })
+}
+
+fn inherited(name: &str) -> Option<String> {
+    std::env::var_os(name)?.into_string().ok()
+}
+
+/// `FILE=SECRET`, or `SECRET` for a file of that name.
+pub(crate) fn secret_file(text: &str) -> Result<(String, String), String> {
+    let (file, secret) = text.split_once('=').unwrap_or((text, text));
+    let secret = secret.parse::<Name>().map_err(|error| error.to_string())?;
+    Ok((
+        file.trim_start_matches("/run/secrets/").to_owned(),
+        secret.to_string(),
+    ))
+}
+
+/// A duration before now, or a time such as `2027-01-02T15:04:05Z`. Without an offset it is in UTC. Returns Unix milliseconds.
+pub(crate) fn since_ms(text: &str) -> Result<u64, String> {
+    let ago =
+        || Some(crate::context::now_ms().saturating_sub(seconds(text).ok()?.saturating_mul(1000)));
+    let time = || {
+        ["", "Z", "T00:00Z"]
+            .iter()
+            .find_map(|it| format!("{text}{it}").parse::<jiff::Timestamp>().ok())
+    };
+    ago()
+        .or_else(|| time()?.as_millisecond().try_into().ok())
+        .ok_or_else(|| {
+            format!("`{text}` is not a duration or a time; write it as 10m or 2027-01-02T15:04:05Z")
+        })
 }
 
 /// The variables of a file.
@@ -105,45 +174,58 @@ pub(crate) fn port(text: &str) -> Result<(Value, bool), String> {
 pub(crate) struct EnvFile(pub(crate) Vec<(String, String)>);
 
 pub(crate) fn env_file(path: &str) -> Result<EnvFile, String> {
-    parse_env(&text_file(path)?, |name| {
-        std::env::var_os(name)?.into_string().ok()
-    })
+    let (file, ambiguous) = parse_env(&text_file(path)?, inherited)?;
+    for name in ambiguous {
+        crate::output::notice(&format!(
+            "Warning: in {path}, the text after # is a part of {name}, as in Docker. To end the value before it, quote the value."
+        ));
+    }
+    Ok(file)
 }
 
 /// Accepts the files of Docker and of Compose, but expands no variable. A name alone takes its value from `inherited`.
-fn parse_env(text: &str, inherited: impl Fn(&str) -> Option<String>) -> Result<EnvFile, String> {
-    let mut variables = Vec::new();
-    for (line, number) in text
-        .lines()
-        .map(str::trim)
-        .zip(1..)
-        .filter(|it| !it.0.is_empty() && !it.0.starts_with('#'))
-    {
+/// Also returns the variables whose value Compose would end at a `#`.
+fn parse_env(
+    text: &str,
+    inherited: impl Fn(&str) -> Option<String>,
+) -> Result<(EnvFile, Vec<String>), String> {
+    let (mut variables, mut ambiguous, text) = (Vec::new(), Vec::new(), text.replace("\r\n", "\n"));
+    let lines = text.split(['\n', '\r']).map(str::trim).zip(1..);
+    for (line, number) in lines.filter(|it| !it.0.is_empty() && !it.0.starts_with('#')) {
         let line = line.strip_prefix("export ").unwrap_or(line);
-        let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| {
-            (name.trim(), Some(value.trim_start()))
-        });
-        let value = value.map(|value| match value.chars().next() {
-            Some(quote @ ('"' | '\'')) => value[1..]
-                .rsplit_once(quote)
-                .filter(|it| it.1.is_empty() || it.1.trim_start().starts_with('#'))
-                .map(|it| it.0),
-            _ => Some(value),
-        });
+        let (name, value) = line
+            .split_once('=')
+            .map_or((line, None), |(name, value)| (name.trim(), Some(value)));
+        if value.is_some_and(|it| {
+            !it.trim_start().starts_with(['"', '\'']) && (it.contains(" #") || it.contains("\t#"))
+        }) {
+            ambiguous.push(name.to_owned());
+        }
+        let value = value.map(|it| unquote(it.trim_start()));
         if name.is_empty() || name.contains(char::is_whitespace) || value == Some(None) {
             return Err(format!(
                 "line {number} is not NAME=VALUE; a quoted value must end on its line"
             ));
         }
-        variables.extend(
-            value
-                .flatten()
-                .map(str::to_owned)
-                .or_else(|| inherited(name))
-                .map(|it| (name.to_owned(), it)),
-        );
+        let value = value
+            .flatten()
+            .map(str::to_owned)
+            .or_else(|| inherited(name));
+        variables.extend(value.map(|it| (name.to_owned(), it)));
     }
-    Ok(EnvFile(variables))
+    Ok((EnvFile(variables), ambiguous))
+}
+
+/// A quoted value ends at the first quote that only a comment follows. One after a backslash ends it only as a last resort.
+fn unquote(value: &str) -> Option<&str> {
+    let Some(quote @ ('"' | '\'')) = value.chars().next() else {
+        return Some(value);
+    };
+    let ends = value[1..]
+        .match_indices(quote)
+        .map(|it| value[1..].split_at(it.0));
+    let ends = ends.filter(|it| it.1.len() == 1 || it.1[1..].trim_start().starts_with('#'));
+    ends.map(|it| it.0).min_by_key(|it| it.ends_with('\\'))
 }
 
 /// `--env` wins over the files, and a later file over an earlier one.
@@ -270,11 +352,21 @@ mod tests {
     fn an_env_file_is_read_as_people_write_it() {
         let parse = |text| {
             parse_env(text, |it| (it == "HOME").then(|| "/h".to_owned()))
-                .map(|it| json!(variables(&[it], &[])))
+                .map(|it| json!(variables(&[it.0], &[])))
         };
         assert_eq!(
             parse("# note\r\nexport A=1=2\r\n\r\n B = 'x y' # why\nC=\"\"\nD=p#$q\nHOME\nUNSET\n"),
             Ok(json!({"A": "1=2", "B": "x y", "C": "", "D": "p#$q", "HOME": "/h"}))
+        );
+        assert_eq!(
+            parse("A=\"x\" # the \"x\"\rB=2\rC=\"{\"a\": 1}\"\rD='c:\\'"),
+            Ok(json!({"A": "x", "B": "2", "C": "{\"a\": 1}", "D": "c:\\"}))
+        );
+        assert_eq!(
+            parse_env("PORT=8080 # web port\nB=p#q\nC='a #b'", |_| None)
+                .unwrap()
+                .1,
+            ["PORT"]
         );
         for wrong in ["A=1\nB C=2", "A=1\nKEY=\"-----BEGIN", "A=1\n=2"] {
             assert!(parse(wrong).unwrap_err().starts_with("line 2"), "{wrong}");
@@ -303,5 +395,21 @@ mod tests {
         );
         assert_eq!(disk("a:10"), disk("a:10G"));
         assert_eq!(port("80"), port("80:80/tcp"));
+    }
+
+    #[test]
+    fn a_port_is_never_opened_more_widely_than_written() {
+        let address = |text| port(text).map(|it| it.address.map(|it| it.to_string()));
+        assert_eq!(address("127.0.0.1:8080:80"), Ok(Some("127.0.0.1".into())));
+        assert_eq!(address("[::1]:8080:80/tcp"), Ok(Some("::1".into())));
+        assert_eq!(port("0.0.0.0:8080:80"), port("8080:80"));
+        for wrong in [
+            "192.0.2.1:8080:80",
+            "127.0.0.1:53:53/udp",
+            "127.0.0.1::80",
+            "a:1:2",
+        ] {
+            assert!(port(wrong).is_err(), "{wrong}");
+        }
     }
 }

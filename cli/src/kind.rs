@@ -123,7 +123,13 @@ impl Kind {
     }
 
     pub(crate) async fn delete(&self, context: &Context, name: &Name) -> Ended {
-        let context = &self.locate_for_change(context, name).await?;
+        let mut context = self.locate_for_change(context, name).await?;
+        if *self == TOKEN {
+            // Several namespaces can have a token of this name.
+            let token = self.find(&context, name).await?;
+            context = context.within(token.and_then(|it| it["namespace"].as_str()?.parse().ok()));
+        }
+        let context = &context;
         self.announce_deletion(context, name);
         context
             .change::<Done>(
@@ -169,11 +175,31 @@ impl Kind {
         self.narrow(context, &mut all, name).map(|()| all.pop())
     }
 
-    pub(crate) async fn put(&self, context: &Context, spec: Value) -> Ended {
-        Ok(context
+    /// Creates or replaces a resource, and prints what that changed. Returns its earlier status.
+    pub(crate) async fn put(
+        &self,
+        context: &Context,
+        name: &Name,
+        spec: Value,
+    ) -> Result<Option<Value>, Failure> {
+        // Ignore errors: the name may be in several namespaces, and the request itself reports any other.
+        let before = self.find(context, name).await.ok().flatten();
+        context
             .change::<Done>(Method::PUT, &self.path(), spec)
-            .await
-            .map(drop)?)
+            .await?;
+        if let Some(before) = &before
+            && let Ok(Some(after)) = self.find(context, name).await
+        {
+            self.print_changes(name, &spec_of(before), &spec_of(&after));
+        }
+        Ok(before)
+    }
+
+    /// On standard error, so that a command's result stays as it is.
+    pub(crate) fn print_changes(&self, name: &Name, before: &Value, after: &Value) {
+        for change in blixard_api::apply::differences(before, after) {
+            output::notice(&format!("{} {name}: {change}", self.0.name));
+        }
     }
 
     pub(crate) async fn post(&self, context: &Context, name: &Name, action: &str) -> Ended {
@@ -261,7 +287,21 @@ impl Kind {
     }
 }
 
-fn decode<T: DeserializeOwned>(response: Value) -> Result<T, Failure> {
+/// The part of a status that can be sent back. VMs and volumes have their own commands for that.
+pub(crate) fn spec_of(status: &Value) -> Value {
+    let nested = ["spec", "policy", "source"]
+        .into_iter()
+        .find_map(|it| status.get(it));
+    let mut spec = nested.unwrap_or(status).clone();
+    if let Some(fields) = spec.as_object_mut().filter(|_| nested.is_none()) {
+        fields.retain(|it, _| {
+            !["namespace", "vms", "ready", "gateway", "used"].contains(&it.as_str())
+        });
+    }
+    spec
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(response: Value) -> Result<T, Failure> {
     serde_json::from_value(response).map_err(|error| {
         Failure::refused(format!(
             "cannot read the node's response: {error}; upgrade this CLI"

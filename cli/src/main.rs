@@ -10,6 +10,7 @@ mod kind;
 mod output;
 mod read;
 mod resources;
+mod verbs;
 mod wait;
 
 use std::path::PathBuf;
@@ -17,12 +18,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use actions::{
-    apply, console, dashboard, dev, doctor, events, guest, login, recovery, snapshot, top,
+    apply, console, dashboard, dev, doctor, events, guest, login, logs, recovery, snapshot, top,
 };
 use blixard_api::client::{Address, ClientError};
 use blixard_api::model::Name;
 use blixard_manifest::Root;
-use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
+use clap::{FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use context::Context;
 use resources::{
@@ -42,14 +43,29 @@ Exit codes:
 #[derive(Debug, Parser)]
 #[command(name = "blixard", version, after_help = EXIT_CODES, arg_required_else_help = true)]
 struct Arguments {
+    #[command(flatten)]
+    options: Options,
+    #[command(subcommand)]
+    command: Command,
+}
+
+// The options of every command.
+#[derive(Debug, clap::Args)]
+struct Options {
     /// The node's socket [default: ./blixard-data/blixard.sock, then /var/lib/blixard/blixard.sock]
     #[arg(long, value_name = "SOCKET", env = "BLIXARD_SOCKET", global = true)]
     socket: Option<PathBuf>,
     /// The cluster to use, from `blixard login` [default: `$BLIXARD_CONTEXT`, then the current context]
     #[arg(long, value_name = "NAME", global = true)]
     context: Option<Name>,
-    /// Work only in this namespace [default: see all, and create in `default`]
-    #[arg(long, value_name = "NAME", env = "BLIXARD_NAMESPACE", global = true)]
+    /// Work only in this namespace; NAMESPACE/NAME does the same [default: see all, and create in `default`]
+    #[arg(
+        short,
+        long,
+        value_name = "NAME",
+        env = "BLIXARD_NAMESPACE",
+        global = true
+    )]
     namespace: Option<Name>,
     /// Act as an operator of this namespace, and read no file outside the working directory
     #[arg(long, hide = true, value_name = "NAMESPACE", requires = "socket")]
@@ -60,8 +76,6 @@ struct Arguments {
     /// Output format
     #[arg(short, long, alias = "format", value_name = "FORMAT", global = true)]
     output: Option<Format>,
-    #[command(subcommand)]
-    command: Command,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -212,7 +226,7 @@ enum Command {
     /// Show a resource's spec, status and events
     #[command(after_help = "Example:\n  blixard describe web")]
     Describe {
-        /// `KIND NAME`, `KIND/NAME`, or a VM's name
+        /// `KIND NAME`, `KIND/NAME`, `node NAME`, or a VM's name
         #[arg(required = true, num_args = 1..=2)]
         name: Vec<String>,
     },
@@ -221,7 +235,7 @@ enum Command {
     Delete(generic::Delete),
     /// Print a VM's console output
     #[command(after_help = "Example:\n  blixard logs web")]
-    Logs(vm::Log),
+    Logs(logs::Arguments),
     /// Show where a VM would start, how much of it each node has cached, and why nodes are ruled out
     #[command(after_help = "Example:\n  blixard plan web")]
     Plan { name: Name },
@@ -341,8 +355,8 @@ impl From<blixard_manifest::ManifestError> for Failure {
 type Ended = Result<(), Failure>;
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    match run(arguments) {
+    let matches = verbs::parse(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
+    match run(&matches) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !failure.message.is_empty() {
@@ -353,28 +367,34 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(arguments: Arguments) -> Ended {
-    if let Command::Completions { shell } = arguments.command {
+fn run(matches: &clap::ArgMatches) -> Ended {
+    let shared = verbs::Shared::of(matches);
+    let arguments = Options::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
+    let command = match &shared {
+        Some(it) if it.replaces_command() => None,
+        _ => Some(Command::from_arg_matches(matches).unwrap_or_else(|error| error.exit())),
+    };
+    if let Some(Command::Completions { shell }) = command {
         let mut script = Vec::new();
-        clap_complete::generate(shell, &mut Arguments::command(), "blixard", &mut script);
+        clap_complete::generate(shell, &mut verbs::command(), "blixard", &mut script);
         output::bytes(&script);
         return Ok(());
     }
-    if let Command::Man { folder } = &arguments.command {
+    if let Some(Command::Man { folder }) = &command {
         let written = std::fs::create_dir_all(folder)
-            .and_then(|()| clap_mangen::generate_to(Arguments::command(), folder));
+            .and_then(|()| clap_mangen::generate_to(verbs::command(), folder));
         return written
             .map_err(|error| Failure::unusable(format!("{}: {error}", folder.display())));
     }
-    let mut node = match &arguments.command {
+    let mut node = match &command {
         // These must work even if the current context is broken.
-        Command::Login(_) | Command::Context(_) => login::local(None)?,
+        Some(Command::Login(_) | Command::Context(_)) => login::local(None)?,
         _ => login::choose(arguments.context, arguments.socket)?,
     };
     if arguments.namespace.is_some()
         && matches!(
-            arguments.command,
-            Command::Cluster(_) | Command::Storage(_) | Command::Doctor { self_test: false }
+            command,
+            Some(Command::Cluster(_) | Command::Storage(_) | Command::Doctor { self_test: false })
         )
     {
         output::notice(
@@ -397,7 +417,16 @@ fn run(arguments: Arguments) -> Ended {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build();
     let runtime = runtime.map_err(|error| Failure::unusable(error.to_string()))?;
-    runtime.block_on(answer(&context, &root, arguments.command))
+    let own = async {
+        match command {
+            Some(command) => answer(&context, &root, command).await,
+            None => Ok(()),
+        }
+    };
+    match shared {
+        Some(shared) => runtime.block_on(shared.run(&context, &root, Box::pin(own))),
+        None => runtime.block_on(own),
+    }
 }
 
 async fn answer(context: &Context, root: &Root, command: Command) -> Ended {
@@ -433,7 +462,7 @@ async fn answer(context: &Context, root: &Root, command: Command) -> Ended {
         Command::Ingress(command) => command.run(context).await,
         Command::Exec(arguments) => Box::pin(arguments.run(context)).await,
         Command::Dev(arguments) => Box::pin(arguments.run(context)).await,
-        Command::Logs(arguments) => vm::log(context, &arguments).await,
+        Command::Logs(arguments) => Box::pin(arguments.of_vm(context)).await,
         Command::Plan { name } => vm::plan(context, &name).await,
         Command::Nodes { watch } => cluster::nodes(context, watch).await,
         Command::Cluster(command) => Box::pin(cluster::run(context, command)).await,

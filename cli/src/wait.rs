@@ -262,6 +262,14 @@ impl blixard_manifest::Progress for Progress {
     fn update(&mut self, name: &Name, status: String) {
         self.update(name, status);
     }
+
+    fn warn(&mut self, name: &Name, text: String) {
+        let print = || output::notice(&format!("Warning for {name}: {text}."));
+        match &self.spinner {
+            Some(spinner) => spinner.suspend(print),
+            None => print(),
+        }
+    }
 }
 
 impl Drop for Progress {

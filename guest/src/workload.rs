@@ -32,6 +32,9 @@ use policy::{Restart, STABLE_AFTER, Status};
 const SOCKET: &str = "/run/blixard/supervisor.sock";
 /// Marks a guest that has a supervisor. The init script creates this file before it starts the agent.
 const EXPECTED: &str = "/run/blixard/supervised";
+const SECRETS: &str = "/run/secrets";
+/// The init script creates this file once it has mounted [`SECRETS`].
+const HAS_SECRETS: &str = "/run/blixard/has-secrets";
 const STOP: u8 = b's';
 const CLIENTS_MAX: usize = 8;
 /// How long a finished job keeps its VM running, so that the host can record its exit code.
@@ -112,6 +115,16 @@ pub(crate) fn supervise() -> io::Result<()> {
         }
         supervisor.status.record_restart();
     }
+}
+
+/// Makes the workload's user the owner of the secret files, which only their owner can read.
+fn give_secrets() -> io::Result<()> {
+    if !Path::new(HAS_SECRETS).exists() {
+        return Ok(());
+    }
+    let user = process::default_user()?;
+    fs::read_dir(SECRETS)?
+        .try_for_each(|it| std::os::unix::fs::lchown(it?.path(), Some(user.uid), Some(user.gid)))
 }
 
 /// Returns when the workload has ended.
@@ -205,12 +218,14 @@ impl Supervisor {
             (args, command) => [&command, args].concat(),
         };
         // Without its volumes, the workload would write to the root disk.
-        let prepared = disks::mount_pending().and_then(|()| {
-            process::workload(Process {
-                command,
-                ..Process::default()
-            })
-        });
+        let prepared = disks::mount_pending()
+            .and_then(|()| give_secrets())
+            .and_then(|()| {
+                process::workload(Process {
+                    command,
+                    ..Process::default()
+                })
+            });
         let (mut command, namespace) = prepared.map_err(|error| (EXIT_SETUP_FAILED, error))?;
         kernel::start_in_new_session(&mut command);
         if matches!(namespace, Namespace::New) {

@@ -71,7 +71,30 @@ impl<'a, C: Cluster> Apply<'a, C> {
             lacks_network = lacks_network || nix::lacks_default_network(cluster, vm).await?;
         }
         items.extend(lacks_network.then_some(network));
+        apply.allow_old_nodes().await;
         Ok(apply)
+    }
+
+    /// A node of version 0.3.0 refuses the field `follows_image`, and has no use for it.
+    async fn allow_old_nodes(&mut self) {
+        let mut probe = self.request(
+            self.manifest
+                .items
+                .iter()
+                .filter(|it| it.declaration.follows_image)
+                .take(1),
+        );
+        (probe.dry_run, probe.prune, probe.source) = (true, false, None);
+        if !probe.resources.is_empty()
+            && self
+                .send(&probe)
+                .await
+                .is_err_and(|it| it.to_string().contains("follows_image"))
+        {
+            for item in &mut self.manifest.items {
+                item.declaration.follows_image = false;
+            }
+        }
     }
 
     /// As `KIND/NAME`.
@@ -83,6 +106,13 @@ impl<'a, C: Cluster> Apply<'a, C> {
     pub async fn plan(&mut self) -> Result<Vec<Outcome>, ManifestError> {
         let mut request = self.request(&self.manifest.items);
         (request.dry_run, request.keep) = (true, BTreeSet::new());
+        for (declaration, item) in request.resources.iter_mut().zip(&self.manifest.items) {
+            if matches!(&item.content, Content::Image(it) if self.manifest.is_pulling && it.is_oci())
+            {
+                // No image has this digest, so the plan uploads it.
+                declaration.digest = "pull".parse().ok();
+            }
+        }
         let plan = self.send(&request).await?;
         if plan.iter().all(|it| it.action != Action::Prune) {
             return Ok(plan);

@@ -39,6 +39,11 @@ pub trait Progress {
 
     /// For a status that changes all the time.
     fn update(&mut self, _name: &Name, _status: String) {}
+
+    /// For a text that must stay visible after the operation.
+    fn warn(&mut self, name: &Name, text: String) {
+        self.show(name, text);
+    }
 }
 
 impl Progress for () {}

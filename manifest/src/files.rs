@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use blixard_api::resource::KindInfo;
+use blixard_api::resource::{KindInfo, ResourceKind as _};
 use serde::de::{DeserializeOwned, IntoDeserializer as _};
 use serde_json::Value;
 
@@ -29,7 +29,7 @@ pub(crate) struct File {
 #[derive(Debug)]
 pub(crate) struct Table {
     pub(crate) kind: &'static KindInfo,
-    /// Its position among the file's tables of that kind.
+    /// Its position among the file's tables of that kind. Beyond them if the file's text is not this table.
     index: usize,
     /// Always an object.
     pub(crate) written: Value,
@@ -229,7 +229,7 @@ impl File {
             name: PathBuf::new(),
             root,
             text,
-            tables,
+            tables: with_oci_images(tables),
         })
     }
 
@@ -273,6 +273,34 @@ impl File {
                 .ok()
         })
     }
+}
+
+/// Replaces each `image = "oci://..."` by a name, and declares that image.
+fn with_oci_images(mut tables: Vec<Table>) -> Vec<Table> {
+    let mut images = Vec::new();
+    for table in tables
+        .iter_mut()
+        .filter(|it| ["vm", "deployment"].contains(&it.kind.name))
+    {
+        let pointer = if table.kind.name == "vm" {
+            "/image"
+        } else {
+            "/template/image"
+        };
+        if let Some(image) = table.written.pointer_mut(pointer)
+            && let Some(name) = image.as_str().and_then(crate::image::import::name_for)
+        {
+            let source = std::mem::replace(image, name.as_str().into());
+            table.index = usize::MAX;
+            images.push(Table {
+                kind: &blixard_api::kinds::Image::INFO,
+                index: usize::MAX,
+                written: serde_json::json!({"name": name, "source": source}),
+            });
+        }
+    }
+    tables.extend(images);
+    tables
 }
 
 impl Table {

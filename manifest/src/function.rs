@@ -2,6 +2,7 @@
 
 mod code;
 mod detect;
+mod review;
 mod runtime;
 mod zip;
 
@@ -143,6 +144,13 @@ impl Package {
         };
         let (responses, mut node) = tokio::io::split(cluster.stream(path).await?);
         let (name, progress) = (&self.spec.name, RefCell::new(cluster.progress()));
+        for warning in self
+            .code
+            .iter()
+            .flat_map(|it| review::warnings(it.directory()))
+        {
+            progress.borrow_mut().warn(name, warning);
+        }
         let upload = async {
             let request = DeployRequest {
                 spec,

@@ -22,6 +22,7 @@ use crate::{Root, nix, read_text};
 pub struct Manifest {
     pub(crate) items: Vec<Item>,
     origin: Option<(Root, PathBuf)>,
+    pub(crate) is_pulling: bool,
 }
 
 #[derive(Debug)]
@@ -62,6 +63,16 @@ impl Manifest {
                 })?;
             restore_omissions(&mut item.declaration.spec, table, &sizes);
             if !seen.insert(table.reference()) {
+                // Several VMs may name the same OCI source.
+                let is_same = |it: &Item| match (&it.content, &item.content) {
+                    (Content::Image(old), Content::Image(new)) => {
+                        old.is_oci() && json!(old) == json!(new)
+                    }
+                    _ => false,
+                };
+                if items.iter().any(is_same) {
+                    continue;
+                }
                 return Err(format!(
                     "{} `{}` is defined twice; remove or rename one definition",
                     table.kind.name,
@@ -70,10 +81,13 @@ impl Manifest {
             }
             items.push(item);
         }
-        Ok(Self {
+        let mut manifest = Self {
             items,
             origin: Some((root.clone(), path.to_owned())),
-        })
+            is_pulling: false,
+        };
+        manifest.follow_images();
+        Ok(manifest)
     }
 
     pub fn of_vm(vm: VmDefinition) -> Self {
@@ -84,7 +98,24 @@ impl Manifest {
                 content: Content::Vm(Box::new(vm)),
             }],
             origin: None,
+            is_pulling: false,
         }
+    }
+
+    /// Gives each container VM the newest version of its image. The VMs of a file always get that.
+    pub fn follow_images(&mut self) {
+        for item in self
+            .items
+            .iter_mut()
+            .filter(|it| it.declaration.kind == kinds::Vm::INFO.name)
+        {
+            item.declaration.follows_image = true;
+        }
+    }
+
+    /// Imports each OCI image again, although its table is unchanged: its tag may have been pushed again.
+    pub fn pull_images(&mut self) {
+        self.is_pulling = true;
     }
 
     /// The resources that [`Self::load`] would find, as `KIND/NAME`. This builds nothing.
@@ -303,6 +334,28 @@ mod tests {
         assert_eq!(
             [&specs[0]["user_data"], &specs[1]["user_data"]],
             ["#!/bin/sh\ntrue\n"; 2]
+        );
+    }
+
+    #[test]
+    fn an_oci_source_declares_its_image_once() {
+        let text = "vm = [{ name = 'a', image = 'oci://redis:7' }]
+            deployment = [{ name = 'b', template = { image = 'oci://redis:7', health.port = 80 } }]";
+        let specs = load("a.toml", &[("a.toml", text)]).unwrap();
+        let name = import::name_for("oci://redis:7").unwrap();
+        assert_eq!(
+            specs
+                .iter()
+                .filter(|it| it["name"] == name.as_str())
+                .count(),
+            1
+        );
+        assert_eq!(
+            json!(specs)
+                .to_string()
+                .matches(&format!("image:{name}"))
+                .count(),
+            2
         );
     }
 

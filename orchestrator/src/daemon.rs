@@ -34,6 +34,7 @@ use orchestrator_node::agent::guard;
 use orchestrator_node::agent::guard::lease;
 use orchestrator_node::agent::guard::process::Guard;
 use orchestrator_node::agent::{cache_report, conditions, idle};
+use orchestrator_node::logs;
 use orchestrator_node::storage::{
     GlideFs, LEFT_MARKER, ManagedError, ManagedGlideFs, Storage as _,
 };
@@ -108,12 +109,8 @@ pub(crate) async fn run_on_host(
         refuse_if_left(&folders.data)?;
         listen_on_tailnet(&mut config).await?;
         let glidefs;
-        (glidefs, own) = disks(&config, host.cache, &folders).await?;
-        let pci = PciDevices::new(host.devices);
-        for problem in pci.problems() {
-            tracing::warn!("guests cannot get the PCI device {problem}");
-        }
-        come_in(&config, &folders, stored, invitation, glidefs, pci).await
+        (glidefs, own) = disks(&config, host.cache.clone(), &folders).await?;
+        come_in(&config, &folders, stored, invitation, glidefs, host).await
     };
     let node = opened
         .await
@@ -307,6 +304,10 @@ async fn settle_in(
             () = Box::pin(node.keep_rebuilding_functions()) => {}
             () = Box::pin(node.keep_pruning_closures()) => {}
             () = Box::pin(node.answer_restores()) => {}
+            () = Box::pin(node.run_autoscaler()) => {}
+            () = Box::pin(node.watch_certificates()) => {}
+            () = Box::pin(server::ingress::acme::run(node)) => {}
+            () = Box::pin(keep_logs(node)) => {}
 
             () = Box::pin(server::udp::serve(node)) => {}
             () = lead(cluster) => {}
@@ -349,6 +350,19 @@ async fn listen_for_clients(
 }
 
 /// Runs this node's VMs, and looks after its disks. Never returns.
+async fn keep_logs(node: &Node) {
+    if let Err(error) = logs::otlp::start(&node.host.logs, node.cluster.node_name()) {
+        tracing::error!(?error, "cannot send logs to `logs.otlp_endpoint`");
+    }
+    let mirror = async {
+        // A store inside the data directory would be lost with the journals.
+        if node.config.glidefs.store.is_some() || node.config.glidefs.api.is_some() {
+            Box::pin(logs::mirror::run(&node.logs, &node.cluster, &node.disks)).await;
+        }
+    };
+    tokio::join!(node.logs.run(&node.cluster, &node.hypervisor), mirror);
+}
+
 async fn run_agent(config: &Config, data: &Path, node: &Node) {
     let agent = assembly::agent(node);
     let managed = config.glidefs.api.is_none().then_some(&*node.disks);
@@ -450,8 +464,12 @@ async fn come_in(
     stored: Stored,
     invitation: Option<Invitation>,
     disks: GlideFs,
-    pci: PciDevices,
+    host: HostConfig,
 ) -> Result<Node, NodeError> {
+    let pci = PciDevices::new(host.devices.clone());
+    for problem in pci.problems() {
+        tracing::warn!("guests cannot get the PCI device {problem}");
+    }
     let data = &folders.data;
     let identity = identity(config, data, &stored, invitation.as_ref()).await?;
     let shown = identity.as_ref().map(Identity::show).transpose()?;
@@ -474,6 +492,7 @@ async fn come_in(
         address: None,
     };
     let mut node = parts.assemble(config, data, pci).await?;
+    node.host = Arc::new(host);
     if let Some(shown) = &shown {
         open_the_door(config, &mut node, shown).await?;
     }

@@ -201,6 +201,7 @@ const NODE: &Layers = &[
     ("ceph", &["storage"]),
     ("guest", &["storage"]),
     ("functions", &["guest", "storage"]),
+    ("logs", &["storage"]),
     ("operations", &["agent", "guest"]),
     ("snapshots", &["agent", "storage"]),
     ("spares", &["agent", "guest", "operations"]),

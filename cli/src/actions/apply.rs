@@ -44,6 +44,9 @@ pub(crate) struct Arguments {
     /// Reboot running and suspended VMs whose spec changed, one at a time
     #[arg(long)]
     restart: bool,
+    /// Import each OCI image again, because its tag may have been pushed again
+    #[arg(long)]
+    pull: bool,
     #[command(flatten)]
     wait: Wait,
 }
@@ -55,7 +58,10 @@ struct Reporter<'a> {
 }
 
 pub(crate) async fn run(context: &Context, root: &Root, arguments: &Arguments) -> Ended {
-    let (manifest, mut options) = arguments.files.load(root)?;
+    let (mut manifest, mut options) = arguments.files.load(root)?;
+    if arguments.pull {
+        manifest.pull_images();
+    }
     (options.dry_run, options.restart) = (arguments.dry_run, arguments.restart);
     Box::pin(reconcile(context, manifest, options, arguments.wait))
         .await

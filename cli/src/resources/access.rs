@@ -90,7 +90,10 @@ pub(crate) enum NamespaceCommand {
     #[command(after_help = "Example:\n  blixard namespace create shop --vms 20 --memory 32G")]
     Create(Quota),
     /// Change the given limits of a namespace
-    #[command(after_help = "Example:\n  blixard namespace set shop --cpus 16")]
+    #[command(
+        visible_alias = "update",
+        after_help = "Example:\n  blixard namespace set shop --cpus 16"
+    )]
     Set {
         #[command(flatten)]
         quota: Quota,
@@ -167,6 +170,7 @@ impl NamespaceCommand {
                 NAMESPACE
                     .put(
                         context,
+                        &quota.name,
                         quota.over(&if clear { Amounts::default() } else { old.quota }),
                     )
                     .await?;

@@ -86,17 +86,11 @@ impl Command {
     }
 }
 
-/// Prints what changes in an existing policy, because an omitted option returns to its default.
+/// An omitted option returns to its default.
 async fn replace(context: &Context, name: &Name, policy: Value) -> Ended {
-    let before = BACKUP.find(context, name).await.ok().flatten();
-    BACKUP.put(context, policy.clone()).await?;
-    let Some(before) = before else { return Ok(()) };
-    for field in ["schedule", "keep", "selector", "copy_to"] {
-        let (old, new) = (&before["policy"][field], &policy[field]);
-        if old != new {
-            output::notice(&format!("backup {name}: {field}: {old} -> {new}"));
-        }
-    }
+    let Some(before) = BACKUP.put(context, name, policy.clone()).await? else {
+        return Ok(());
+    };
     if policy["keep"].as_u64() < before["policy"]["keep"].as_u64() {
         output::notice(
             "The next run deletes the older backups. To keep them, repeat this command with a higher --keep.",

@@ -20,6 +20,12 @@ pub(crate) enum Command {
     /// Wait for a rollout; exits with 1 if it was rolled back
     #[command(after_help = "Example:\n  blixard deployment status web")]
     Status(Target),
+    /// Print the output of all replicas, and of those replaced in the last 24 hours
+    #[command(
+        visible_alias = "log",
+        after_help = "Example:\n  blixard deployment logs web --since 10m"
+    )]
+    Logs(crate::logs::Arguments),
     /// Change the number of replicas
     #[command(after_help = "Example:\n  blixard deployment scale web 5")]
     Scale {
@@ -61,6 +67,7 @@ impl Command {
         let target = match self {
             Self::List => return DEPLOYMENT.list(context).await,
             Self::Delete { name } => return DEPLOYMENT.delete(context, &name).await,
+            Self::Logs(arguments) => return Box::pin(arguments.of(DEPLOYMENT, context)).await,
             Self::Status(target) => target,
             Self::Restart(target) => DEPLOYMENT
                 .post(context, &target.name, "restart")

@@ -53,6 +53,7 @@ impl Change {
         );
         if self.clear || self.rules.policy().is_some() {
             let mut definition = vm::look(context, &self.name, None).await?.definition();
+            let before = json!(definition);
             definition.settings.egress = self.rules.policy();
             context
                 .ask::<Done>(
@@ -61,6 +62,7 @@ impl Change {
                     Some(&json!(definition)),
                 )
                 .await?;
+            crate::kind::VM.print_changes(&self.name, &before, &json!(definition));
         }
         let policy: Egress = context
             .ask(Method::GET, &format!("{path}/egress"), None)

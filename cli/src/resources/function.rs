@@ -94,6 +94,7 @@ impl Command {
             Self::Update { name, .. } => FUNCTION.locate_for_change(context, name).await?,
             _ => context.clone(),
         };
+        let mut before = None;
         let (method, path, body, name) = match self {
             Self::Deploy(arguments) => return Box::pin(arguments.run(context)).await,
             Self::Invoke(arguments) => return Box::pin(arguments.run(context)).await,
@@ -103,6 +104,7 @@ impl Command {
             Self::Delete { name } => return FUNCTION.delete(context, &name).await,
             Self::Update { name, options } => {
                 let mut spec = get(context, &name).await?.spec;
+                before = Some(json!(spec));
                 options.apply(&mut spec)?;
                 (Method::PUT, String::new(), json!(spec), name)
             }
@@ -120,8 +122,11 @@ impl Command {
             Self::Rollback { name } => (Method::POST, format!("/{name}/rollback"), json!({}), name),
         };
         context
-            .change::<Done>(method, &format!("{}{path}", FUNCTION.path()), body)
+            .change::<Done>(method, &format!("{}{path}", FUNCTION.path()), body.clone())
             .await?;
+        before
+            .iter()
+            .for_each(|it| FUNCTION.print_changes(&name, it, &body));
         report(context, &name, "updated").await
     }
 }

@@ -6,10 +6,10 @@ use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 use serde_json::Value;
 
-use crate::kind::{BUCKET, DEPLOYMENT, FUNCTION, IMAGE, Kind, VM, VOLUME};
+use crate::kind::{BUCKET, DEPLOYMENT, FUNCTION, IMAGE, INGRESS, Kind, VM, VOLUME};
 use crate::{Context, Ended, Failure, cluster, events, image, output, read, storage, vm, volume};
 
-const NODES: [&str; 3] = ["nodes", "node", "no"];
+pub(crate) const NODES: [&str; 3] = ["nodes", "node", "no"];
 const EVENTS: [&str; 3] = ["events", "event", "ev"];
 
 #[derive(Debug, Args)]
@@ -73,7 +73,7 @@ impl Get {
             None if EVENTS.contains(&&*self.what) => events::list(context, name).await,
             None if name.is_none() => cluster::nodes(context, self.watch).await,
             None => Err(Failure::unusable(
-                "`blixard get nodes` does not take a name; omit it to list all nodes",
+                "`blixard get nodes` does not take a name; use `blixard describe node NAME`",
             )),
         }
     }
@@ -81,10 +81,25 @@ impl Get {
 
 pub(crate) async fn describe(context: &Context, words: &[String]) -> Ended {
     let text = words.join("/");
-    let (kind, name) = text.split_once('/').unwrap_or((VM.0.name, &text));
-    let kind: Kind = kind.parse().map_err(|why| {
-        Failure::unusable(format!("{why}. For nodes, see `blixard nodes --json`"))
-    })?;
+    let is_kind = |it: &(&str, &str)| {
+        words.len() > 1 || NODES.contains(&it.0) || KindInfo::find(it.0).is_some()
+    };
+    let (kind, name) = text
+        .split_once('/')
+        .filter(is_kind)
+        .unwrap_or((VM.0.name, &text));
+    if NODES.contains(&kind) {
+        return describe_node(context, name).await;
+    }
+    let kind: Kind = kind.parse().map_err(Failure::unusable)?;
+    let (mut context, mut name) = (context.clone(), name);
+    if let Some((namespace, local)) = name.split_once('/') {
+        let namespace = namespace
+            .parse::<Name>()
+            .map_err(|error| Failure::unusable(error.to_string()))?;
+        (context.node.namespace, name) = (Some(namespace), local);
+    }
+    let context = &context;
     let name = &name
         .parse::<Name>()
         .map_err(|error| Failure::unusable(error.to_string()))?;
@@ -92,7 +107,40 @@ pub(crate) async fn describe(context: &Context, words: &[String]) -> Ended {
         return vm::describe(context, name).await;
     }
     let context = &kind.locate(context, name).await?;
-    let mut status: Value = kind.get(context, name).await?;
+    print_status(
+        context,
+        kind.get(context, name).await?,
+        Some(name).filter(|_| [FUNCTION, DEPLOYMENT, INGRESS].contains(&kind)),
+    )
+    .await
+}
+
+async fn describe_node(context: &Context, name: &str) -> Ended {
+    let get = async |path| {
+        context
+            .ask::<Vec<Value>>(hyper::Method::GET, path, None)
+            .await
+    };
+    let node = get("/v1/nodes")
+        .await?
+        .into_iter()
+        .find(|it| it["name"] == name);
+    let mut node = node.ok_or_else(|| {
+        Failure::refused(format!("node `{name}` does not exist; see `blixard nodes`"))
+    })?;
+    let vms = get("/v1/vms")
+        .await?
+        .into_iter()
+        .filter(|it| it["node"] == name);
+    node["vm_names"] = vms.map(|mut it| it["name"].take()).collect();
+    // An ID may be too large for an integer of TOML.
+    if !context.json {
+        node["id"] = node["id"].to_string().into();
+    }
+    print_status(context, node, name.parse().ok().as_ref()).await
+}
+
+async fn print_status(context: &Context, mut status: Value, events_of: Option<&Name>) -> Ended {
     if context.json {
         return context.print(&status, "");
     }
@@ -101,9 +149,9 @@ pub(crate) async fn describe(context: &Context, words: &[String]) -> Ended {
         &toml::to_string_pretty(&status)
             .map_err(|error| Failure::refused(format!("{error}; use --json")))?,
     );
-    match [FUNCTION, DEPLOYMENT].contains(&kind) {
-        true => events::list(context, Some(name)).await,
-        false => Ok(()),
+    match events_of {
+        Some(_) => events::list(context, events_of).await,
+        None => Ok(()),
     }
 }
 

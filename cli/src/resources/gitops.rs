@@ -97,7 +97,7 @@ impl Command {
             Self::Add { source, wait } => {
                 let mut body = json!(source);
                 body["namespace"] = json!(context.node.namespace);
-                GITOPS.put(context, body).await?;
+                GITOPS.put(context, &source.name, body).await?;
                 (source.name, wait)
             }
         };

@@ -74,7 +74,7 @@ pub(crate) enum IngressCommand {
     Create {
         name: Name,
         /// The service that gets the requests
-        #[arg(long, required_unless_present = "function")]
+        #[arg(long, required_unless_present_any = ["function", "redirect_https"])]
         service: Option<Name>,
         /// The function that gets them instead
         #[arg(long, conflicts_with = "service", value_name = "NAME[:ALIAS]")]
@@ -94,6 +94,12 @@ pub(crate) enum IngressCommand {
         /// The certificate's private key
         #[arg(long, value_name = "FILE", requires = "tls_cert", value_parser = input::text_file)]
         tls_key: Option<String>,
+        /// Serve HTTPS with a certificate that the cluster obtains and renews
+        #[arg(long, requires = "host", conflicts_with = "tls_cert")]
+        acme: bool,
+        /// Redirect the requests to HTTPS, on this port as clients see it
+        #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "443", conflicts_with_all = ["service", "function", "acme", "tls_cert"])]
+        redirect_https: Option<NonZeroU16>,
     },
     /// List ingress routes
     #[command(visible_alias = "ls", after_help = "Example:\n  blixard ingress list")]
@@ -161,11 +167,17 @@ impl IngressCommand {
                 listen,
                 tls_cert,
                 tls_key,
+                acme,
+                redirect_https,
             } => {
                 let tls = tls_cert
                     .zip(tls_key)
                     .map(|(certificate, key)| Tls { certificate, key });
-                let spec = json!({"name": name, "service": service, "function": function, "host": host, "path": path, "listen": listen, "tls": tls});
+                let mut spec = json!({"name": name, "service": service, "function": function, "host": host, "path": path, "listen": listen, "tls": tls});
+                // A node of an earlier release refuses these fields.
+                if acme || redirect_https.is_some() {
+                    (spec["acme"], spec["redirect_https"]) = (json!(acme), json!(redirect_https));
+                }
                 INGRESS.create(context, &name, spec).await
             }
             Self::List => INGRESS.list(context).await,

@@ -12,7 +12,7 @@ use blixard_api::client::ClientError;
 use blixard_api::definition::Health;
 use blixard_api::failover::VmStatus;
 use blixard_api::model::Name;
-use blixard_api::requests::LogCursor;
+
 use blixard_api::resource::Namespaced;
 use blixard_api::resources::Plan;
 use blixard_api::resources::VmDocument;
@@ -25,8 +25,9 @@ use serde_json::{Value, json};
 use crate::output::{self, Table};
 use crate::read::{self, Reading};
 use crate::wait::{self, Goal, Wait};
-use crate::{Context, Ended, Failure, LOOK_EVERY, console, events, guest, snapshot};
+use crate::{Context, Ended, Failure, console, events, guest, snapshot};
 use create::Create;
+pub(crate) use update::unset;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -111,10 +112,10 @@ pub(crate) enum Command {
     /// Attach to a VM's serial console; Ctrl-] detaches
     #[command(after_help = "Example:\n  blixard vm console web")]
     Console { name: Name },
-    /// Print a VM's console output
+    /// Print a VM's console output, from all nodes that it has run on
     #[command(after_help = "Example:\n  blixard vm log web")]
     #[command(visible_alias = "logs")]
-    Log(Log),
+    Log(crate::logs::Arguments),
     /// Run a command in a VM through its guest agent
     #[command(visible_alias = "shell")]
     Exec(guest::Exec),
@@ -142,14 +143,6 @@ pub(crate) struct Failover {
     /// Continue without flushed writes that exist only on that node; see `blixard salvage`
     #[arg(long)]
     accept_loss: bool,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Log {
-    name: Name,
-    /// Keep printing new output, also after a reboot or migration
-    #[arg(short, long)]
-    follow: bool,
 }
 
 #[derive(Debug, Args)]
@@ -196,7 +189,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             let path = format!("/v1/vms/{name}/console");
             return Box::pin(console::talk(context.node.open(&path).await?, &name)).await;
         }
-        Command::Log(arguments) => return log(context, &arguments).await,
+        Command::Log(arguments) => return Box::pin(arguments.of_vm(context)).await,
         Command::Ps(arguments) => return Box::pin(arguments.run(context)).await,
         Command::Attach(arguments) => return Box::pin(arguments.run(context)).await,
         Command::Egress(arguments) => return Box::pin(arguments.run(context)).await,
@@ -451,28 +444,6 @@ fn joined<'a>(names: impl IntoIterator<Item = &'a Name>) -> String {
         .join(",")
 }
 
-pub(crate) async fn log(context: &Context, Log { name, follow }: &Log) -> Ended {
-    if !follow {
-        output::bytes(&context.node.bytes(&format!("/v1/vms/{name}/log")).await?);
-    }
-    let mut cursor = LogCursor::default();
-    while *follow && output::has_reader() {
-        match context.node.bytes(&cursor.path(name)).await {
-            Ok(response) => {
-                let mut parts = response.splitn(2, |it| *it == b'\n');
-                cursor = serde_json::from_slice(parts.next().unwrap_or_default())
-                    .map_err(|error| Failure::refused(error.to_string()))?;
-                output::bytes(parts.next().unwrap_or_default());
-            }
-            // The VM's node may be restarting or failing over.
-            Err(error) if error.is_unclear() => {}
-            Err(error) => return Err(error.into()),
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
-    Ok(())
-}
-
 pub(crate) async fn plan(context: &Context, name: &Name) -> Ended {
     let path = format!("/v1/vms/{name}/plan");
     print_plan(context, &context.node.ask(Method::GET, &path, None).await?);
@@ -550,7 +521,7 @@ async fn get(context: &Context, name: &Name) -> Result<Reading<Namespaced<VmStat
     .await
 }
 
-fn print(context: &Context, vms: &Reading<Vec<Namespaced<VmStatus>>>) {
+pub(crate) fn print(context: &Context, vms: &Reading<Vec<Namespaced<VmStatus>>>) {
     if context.json {
         return vms.print_json();
     }

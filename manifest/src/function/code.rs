@@ -104,6 +104,10 @@ impl Code {
         Ok(())
     }
 
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
     pub(super) fn pack(&self) -> io::Result<File> {
         let mut archive = tempfile::tempfile()?;
         blixard_guest::archive::pack(&self.directory, io::BufWriter::new(&archive))?;

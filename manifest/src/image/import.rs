@@ -70,6 +70,10 @@ impl Arguments {
         }
     }
 
+    pub(crate) fn is_oci(&self) -> bool {
+        self.source.as_deref().is_some_and(oci::is_source)
+    }
+
     /// Makes file names relative to `root`.
     pub(crate) fn resolve(&mut self, root: &Root) -> Result<(), String> {
         if self
@@ -136,7 +140,7 @@ impl Arguments {
                 directory.path(),
                 show,
             )?,
-            false => blixard_api::image::COMMAND_LINE.to_owned(),
+            false => blixard_api::image::command_line_with(std::iter::empty()),
         };
         let file = |name| directory.path().join(name).display().to_string();
         self.source = Some(file("disk"));
@@ -171,6 +175,17 @@ pub fn name_for(source: &str) -> Option<Name> {
 /// Imports an OCI source under [`name_for`]. An image from a registry is pulled only if the cluster lacks it.
 pub async fn pull(cluster: &impl Cluster, name: Name, source: &str) -> Result<(), ManifestError> {
     pull_unless_found(cluster, Arguments::new(name, source.to_owned())).await
+}
+
+/// Like [`pull`], but always imports a new version.
+pub async fn pull_again(
+    cluster: &impl Cluster,
+    name: Name,
+    source: &str,
+) -> Result<(), ManifestError> {
+    Box::pin(run(cluster, Arguments::new(name, source.to_owned()), None))
+        .await
+        .map(drop)
 }
 
 pub(super) async fn pull_unless_found(

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::identity::Authority;
 
 const FILE: &str = "node.key";
-/// No plain secret starts with this, because secrets cannot contain NUL.
+/// No plain secret starts with this, because only the prefix of a binary secret has a NUL.
 const SEALED: &str = "\0sealed:";
 
 type Key = [u8; 32];

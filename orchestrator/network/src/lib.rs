@@ -238,6 +238,24 @@ impl Overlay {
     }
 }
 
+/// The bytes that each local instance has received from its named network, and sent to it.
+pub fn traffic() -> BTreeMap<Generation, (u64, u64)> {
+    let table = std::fs::read_to_string("/proc/self/net/dev").unwrap_or_default();
+    let parse = |line: &str| {
+        let (name, counters) = line
+            .trim_start()
+            .strip_prefix(plan::TAP_PREFIX)?
+            .split_once(':')?;
+        let counter = |index| counters.split_whitespace().nth(index)?.parse().ok();
+        // The guest receives what its tap device transmits.
+        Some((
+            Generation(u64::from_str_radix(name, 16).ok()?),
+            (counter(8)?, counter(0)?),
+        ))
+    };
+    table.lines().filter_map(parse).collect()
+}
+
 /// The local VMs with an idle timeout that have just received traffic from their network, or owe it a response.
 pub async fn active_vms(cluster: &Cluster) -> BTreeSet<Name> {
     let mut vms: BTreeMap<Ipv4Addr, Name> = cluster.known().look(|state| {

@@ -8,6 +8,8 @@ use ipnet::Ipv4Net;
 
 use orchestrator_state::{State, Vm};
 
+pub(super) const TAP_PREFIX: &str = "bxt";
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Plan {
     pub(super) bridges: Vec<Bridge>,
@@ -130,7 +132,7 @@ impl Tap {
     }
 
     pub(super) fn name(&self) -> String {
-        format!("bxt{:x}", self.generation.0)
+        format!("{TAP_PREFIX}{:x}", self.generation.0)
     }
 
     /// The device that shapes the traffic from the guest.

@@ -12,6 +12,7 @@ pub mod agent;
 pub mod ceph;
 pub mod functions;
 pub mod guest;
+pub mod logs;
 pub mod operations;
 pub mod snapshots;
 pub mod spares;

@@ -20,6 +20,7 @@ pub struct Metrics {
     pub ingress: Family<Label<u16>, Histogram>,
     pub api_requests: Family<Label<u16>, Counter>,
     pub state_backup_failing: Gauge,
+    pub log_records_dropped: Counter,
 }
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
@@ -31,6 +32,7 @@ pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
     ingress: Family::new_with_constructor(seconds),
     api_requests: Family::default(),
     state_backup_failing: Gauge::default(),
+    log_records_dropped: Counter::default(),
 });
 
 fn seconds() -> Histogram {
@@ -87,6 +89,11 @@ impl Metrics {
             "state_backup_failing",
             "1 if this leader cannot back up the cluster state",
             self.state_backup_failing.clone(),
+        );
+        all.register(
+            "log_records_dropped",
+            "Log records that did not reach the OTLP receiver",
+            self.log_records_dropped.clone(),
         );
         all
     }

@@ -2,6 +2,8 @@
 //!
 //! Clients may speak HTTP/1.1 or HTTP/2. Guests get HTTP/1.1, or HTTP/2 without TLS for gRPC. Bodies stream in both directions.
 
+mod access_log;
+pub mod acme;
 mod headers;
 mod private;
 mod sandboxes;
@@ -17,6 +19,8 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use blixard_api::client::Stream;
+use blixard_api::model::Name;
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::RETRY_AFTER;
 use hyper::server::conn::{http1, http2};
@@ -28,7 +32,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use orchestrator_service::{ApiError, Node};
+use orchestrator_service::{ApiError, InFlight, Node};
 pub use private::serve_networks;
 pub use sandboxes::serve_sandboxes;
 use upstream::Upstreams;
@@ -43,7 +47,7 @@ pub(super) struct Ingress {
     tls: Option<TlsAcceptor>,
     upstreams: Upstreams,
     /// If set, this listener serves the network's functions by name, instead of the port's routes.
-    network: Option<blixard_api::model::Name>,
+    network: Option<Name>,
     /// It serves sandboxes instead.
     sandboxes: Option<super::e2b::E2b>,
 }
@@ -53,7 +57,7 @@ struct Connection {
     ingress: Arc<Ingress>,
     address: IpAddr,
     /// Both ends of a protocol switch, such as to WebSocket.
-    upgrades: mpsc::Sender<(OnUpgrade, OnUpgrade)>,
+    upgrades: mpsc::Sender<(OnUpgrade, OnUpgrade, Option<InFlight>)>,
 }
 
 impl Ingress {
@@ -77,10 +81,10 @@ impl Ingress {
                     .await
                     .ok()?
                     .ok()?;
-                (
-                    stream.get_ref().1.alpn_protocol() == Some(b"h2"),
-                    Box::new(stream),
-                )
+                // A validation ends with its handshake.
+                let protocol = Some(stream.get_ref().1.alpn_protocol())
+                    .filter(|it| *it != Some(acme::ALPN))?;
+                (protocol == Some(b"h2"), Box::new(stream))
             }
             None => {
                 // The preface of HTTP/2 with prior knowledge.
@@ -124,7 +128,7 @@ impl Ingress {
             .await
             .ok()?;
         // Here, so that an upgraded connection still counts against the port's limit.
-        let (client, guest) = upgrade.try_recv().ok()?;
+        let (client, guest, _in_flight) = upgrade.try_recv().ok()?;
         tokio::io::copy_bidirectional(
             &mut TokioIo::new(client.await.ok()?),
             &mut TokioIo::new(guest.await.ok()?),
@@ -138,7 +142,8 @@ impl Ingress {
 impl Connection {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response, Infallible> {
         let started = tokio::time::Instant::now();
-        let response = self.proxy(request).await.unwrap_or_else(
+        let (entry, mut route) = (access_log::Entry::begin(&request, self.address), None);
+        let response = self.proxy(request, &mut route).await.unwrap_or_else(
             |ApiError {
                  status,
                  message: why,
@@ -152,10 +157,22 @@ impl Connection {
             .ingress
             .get_or_create(&[("code", response.status().as_u16())])
             .observe(started.elapsed().as_secs_f64());
+        let (node, code) = (&self.ingress.node, response.status().as_u16());
+        if let Some(entry) = entry {
+            entry.finish(node, route.as_ref(), code, started.elapsed());
+        }
+        if let Some(route) = route {
+            node.traffic.count_response(route, code, started.elapsed());
+        }
         Ok(response)
     }
 
-    async fn proxy(&self, mut request: Request<Incoming>) -> Result<Response, ApiError> {
+    /// Sets `matched` to the request's route.
+    async fn proxy(
+        &self,
+        mut request: Request<Incoming>,
+        matched: &mut Option<Name>,
+    ) -> Result<Response, ApiError> {
         let Ingress {
             node,
             port,
@@ -173,24 +190,24 @@ impl Connection {
         )?;
         let client = request.extensions_mut().remove::<OnUpgrade>();
         if let Some(sandboxes) = sandboxes {
-            return Ok(self.relay(
-                client,
-                sandboxes
-                    .respond(authority.host(), request.map(Body::new))
-                    .await,
-            ));
+            let response = sandboxes.respond(authority.host(), request.map(Body::new));
+            return Ok(self.relay(client, response.await, None));
         }
         let route = node.cluster.known().look(|state| match network {
             Some(network) => {
-                private::route(state, network, authority.host()).map(|it| (None, Some(it)))
+                private::route(state, network, authority.host()).map(|it| (None, Some(it), None))
             }
             None => state
                 .route(*port, authority.host(), request.uri().path())
-                .map(|it| (it.service.clone(), it.function.clone())),
+                .map(|it| {
+                    *matched = Some(it.name.clone());
+                    (it.service.clone(), it.function.clone(), it.redirect_https)
+                }),
         });
         let service = match route {
-            Some((Some(service), _)) => service,
-            Some((_, Some(function))) => {
+            Some((Some(service), ..)) => service,
+            Some((.., Some(port))) => return Ok(redirect(authority.host(), port, request.uri())),
+            Some((_, Some(function), _)) => {
                 let mut response =
                     super::lambda::invoke_for_ingress(node, function, request.map(Body::new))
                         .await?;
@@ -203,24 +220,46 @@ impl Connection {
         if is_grpc {
             headers::for_grpc(&mut request, authority)?;
         }
-        Ok(self.relay(
-            client,
-            upstreams
-                .send(node, &service, request)
-                .await?
-                .map(Body::new),
-        ))
+        let in_flight = node.traffic.begin(&service);
+        let response = upstreams.send(node, &service, request).await?;
+        Ok(self.relay(client, response.map(Body::new), Some(in_flight)))
     }
 
-    fn relay(&self, client: Option<OnUpgrade>, mut response: Response) -> Response {
+    /// The request stays in flight until its response, or its upgraded connection, has ended.
+    fn relay(
+        &self,
+        client: Option<OnUpgrade>,
+        mut response: Response,
+        mut in_flight: Option<InFlight>,
+    ) -> Response {
         *response.version_mut() = Version::HTTP_11;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             headers::remove_hop_by_hop(response.headers_mut());
         } else if let Some(client) = client {
             self.upgrades
-                .try_send((client, hyper::upgrade::on(&mut response)))
+                .try_send((client, hyper::upgrade::on(&mut response), in_flight.take()))
                 .ok();
         }
-        response
+        response.map(|body| {
+            Body::new(body.map_err(move |error| {
+                let _held = &in_flight;
+                error
+            }))
+        })
     }
+}
+
+/// A 308 makes the client repeat the method and the body.
+fn redirect(host: &str, port: NonZeroU16, target: &hyper::Uri) -> Response {
+    let port = if port.get() == 443 {
+        String::new()
+    } else {
+        format!(":{port}")
+    };
+    let location = format!("https://{host}{port}{target}");
+    (
+        StatusCode::PERMANENT_REDIRECT,
+        [(hyper::header::LOCATION, location)],
+    )
+        .into_response()
 }

@@ -68,6 +68,14 @@ pub fn routes(node: &Node) -> Routes {
         )
         .route("/cluster/backup", post(back_up))
         .route(
+            "/cluster/logs",
+            post(async |node: State<Node>, Json(it)| Json(node.local_log(it).await)),
+        )
+        .route(
+            "/cluster/load",
+            post(async |node: State<Node>| Json(node.local_load().await)),
+        )
+        .route(
             "/cluster/function-usage",
             post(async |node: State<Node>| Json(node.functions.runner.usage())),
         );

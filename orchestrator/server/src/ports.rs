@@ -41,9 +41,13 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PortTarget {
-    Vm(Name, NonZeroU16),
+    /// With the address to listen on, if the VM has its own.
+    Vm(Name, NonZeroU16, Option<IpAddr>),
     Service(Name),
-    Ingress { port: NonZeroU16, has_tls: bool },
+    Ingress {
+        port: NonZeroU16,
+        has_tls: bool,
+    },
 }
 
 /// The state that the connections of one port share.
@@ -86,7 +90,7 @@ pub async fn serve(node: &Node, on: IpAddr) {
     let fails = |way: &PortTarget, why: String| {
         let cluster = node.cluster.clone();
         let vm = match way {
-            PortTarget::Vm(name, _) | PortTarget::Service(name) => name.clone(),
+            PortTarget::Vm(name, ..) | PortTarget::Service(name) => name.clone(),
             PortTarget::Ingress { .. } => "ingress".parse().expect("a valid name"),
         };
         let what = format!(
@@ -126,6 +130,10 @@ async fn keep_open(
             if open.contains_key(&port) {
                 continue;
             }
+            let on = match way {
+                PortTarget::Vm(_, _, Some(own)) => own,
+                _ => on,
+            };
             match TcpListener::bind((on, port.get())).await {
                 Ok(listener) => {
                     open.insert(port, (way.clone(), listens(listener, way)));
@@ -149,9 +157,13 @@ async fn keep_open(
 }
 
 fn ways(state: &State) -> BTreeMap<NonZeroU16, PortTarget> {
-    let ports = state
-        .tcp_ports()
-        .map(|(it, vm)| (it.listen, PortTarget::Vm(vm.clone(), it.to)));
+    let ports = state.tcp_ports().map(|(it, vm)| {
+        let own = state
+            .vms
+            .get(vm)
+            .and_then(|vm| vm.guest.settings.listen_on.get(&it.listen.to_string()));
+        (it.listen, PortTarget::Vm(vm.clone(), it.to, own.copied()))
+    });
     ports.chain(shared_ports(state)).collect()
 }
 
@@ -165,7 +177,7 @@ fn shared_ports(state: &State) -> BTreeMap<NonZeroU16, PortTarget> {
             it.port(),
             PortTarget::Ingress {
                 port: it.port(),
-                has_tls: it.tls.is_some(),
+                has_tls: it.has_tls(),
             },
         )
     });
@@ -182,7 +194,7 @@ async fn listen(node: Node, listener: TcpListener, target: PortTarget) {
     rustix::net::listen(&listener, 4096).ok();
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let handler = match target.clone() {
-        PortTarget::Vm(name, port) => Handler::Vm(name, port, ConnectGate::new()),
+        PortTarget::Vm(name, port, _) => Handler::Vm(name, port, ConnectGate::new()),
         PortTarget::Service(name) => Handler::Service(Balancer::new(name)),
         PortTarget::Ingress { port, has_tls } => {
             Handler::Ingress(Ingress::new(node.clone(), port, has_tls))
@@ -218,6 +230,10 @@ async fn forward(
 ) -> Result<(), String> {
     // A client that lost its network never closes the connection, and would keep the VM awake forever.
     set_keepalive(&client, CLIENT_ASKED_EVERY, CLIENT_QUESTIONS).ok();
+    let _in_flight = match handler {
+        Handler::Service(balancer) => Some(node.traffic.begin(balancer.service())),
+        _ => None,
+    };
     let connected = match handler {
         Handler::Vm(name, port, gate) => connect(node, name, *port, gate).await,
         Handler::Service(balancer) => balancer
@@ -336,7 +352,7 @@ mod tests {
             |_, _| {},
             |listener, way| {
                 let port = listener.local_addr().expect("bound").port();
-                let PortTarget::Vm(_, to) = way else {
+                let PortTarget::Vm(_, to, _) = way else {
                     panic!("{way:?}")
                 };
                 opened.try_send((port, to.get())).expect("room");

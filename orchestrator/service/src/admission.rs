@@ -15,11 +15,21 @@ pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), String> {
         return Err(Refused::Deleted(spec.name.clone()).to_string());
     }
     let exists = |disk: &Name| vm.made.contains(disk) || vm.created.contains(disk);
-    for new in spec.disks.iter().filter(|it| exists(&it.name)) {
+    let is_replaced = state.replaced_image(spec).is_some();
+    for new in spec
+        .disks
+        .iter()
+        .skip(is_replaced.into())
+        .filter(|it| exists(&it.name))
+    {
         let Some(old) = vm.spec.disks.iter().find(|it| it.name == new.name) else {
             continue;
         };
-        if new.from.is_some() && new.from != old.from {
+        let is_same_image = new.name == spec.disks[0].name && state.renames_image(spec);
+        if new.from.is_some() && new.from != old.from && !is_same_image {
+            if let Some(Err(absent)) = new.image().map(|it| state.find_image(&it)) {
+                return Err(absent.to_string());
+            }
             return Err(format!(
                 "disk `{}` already exists, so `from` cannot change; give the new disk another name",
                 new.name
@@ -46,6 +56,11 @@ pub(super) fn check_init(
         .disks
         .first()
         .and_then(|it| state.image(images.get(&it.name)?));
+    // An image without parts stands for one that the same apply imports.
+    let is_supported = image.is_some_and(|it| it.parts.is_empty() || it.supports_secret_files());
+    if !settings.secret_files.is_empty() && !is_supported {
+        return Err("`secret_files` needs an OCI image or `base`, imported by this version; import the image again, or use `secrets`".to_owned());
+    }
     match image.filter(|it| it.command_line == "quiet" && settings.needs_current_init()) {
         Some(image) => Err(format!(
             "image `{image}` was built by an earlier version, which has no `mounts`, `args` or `restart`; import it again (for `base`: `blixard image import base builtin:base`), and create the VM from the new version"
@@ -61,7 +76,7 @@ pub(super) fn check_fits_memory(state: &State, definition: &VmDefinition) -> Res
         .vms
         .get(&spec.name)
         .is_some_and(|it| it.memory.is_some() && it.guest.settings != **settings);
-    if changes_settings || state.outgrows_memory(spec) {
+    if (changes_settings || state.outgrows_memory(spec)) && !state.changes_live_to(definition) {
         return Err(format!(
             "VM `{}` is suspended, and this change needs a reboot; use `blixard apply --restart`",
             spec.name

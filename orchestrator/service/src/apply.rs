@@ -203,15 +203,15 @@ impl<'a> Planner<'a> {
         );
         let key = self.declare::<K>(declaration)?;
         step.outcome.kept = self.look(|state| kept_fields::<K>(state, &key, &declaration.spec));
-        let fields = declaration.spec.as_object().cloned().unwrap_or_default();
-        let named = parse::<K>(
-            fields
-                .into_iter()
-                .chain(step.outcome.kept.clone())
-                .collect(),
-        )?;
+        let named = parse::<K>(with_fields(&declaration.spec, &step.outcome.kept))?;
+        let follow = move |state: &State, spec: &mut K::Spec| {
+            if declaration.follows_image {
+                K::follow_image(state, spec);
+            }
+        };
         let (mut spec, footprint) = self.look(|state| -> Result<_> {
-            let spec = resolve::<K>(state, caller, named.clone(), written)?;
+            let mut spec = resolve::<K>(state, caller, named.clone(), written)?;
+            follow(state, &mut spec);
             let footprint = authorize::<K>(state, caller, &spec)?;
             let diff = K::diff(state, &spec, declaration, &request.resources);
             (step.outcome.action, step.outcome.changes) = (diff.action, diff.changes);
@@ -229,10 +229,8 @@ impl<'a> Planner<'a> {
             return Ok(());
         }
         if action == Action::Upload && !request.dry_run {
-            return Err(ApiError::conflict(
-                "its content has to be uploaded first; `blixard apply` does that",
-            )
-            .with_code(ErrorCode::UploadRequired));
+            let why = "its content has to be uploaded first; `blixard apply` does that";
+            return Err(ApiError::conflict(why).with_code(ErrorCode::UploadRequired));
         }
         let release = self.displaced::<K>(&spec);
         // A single resource needs no simulation, because the write itself validates it.
@@ -250,7 +248,8 @@ impl<'a> Planner<'a> {
         }
         if !request.dry_run && !step.outcome.is_left {
             step.write = Some(Box::pin(async move {
-                let spec = node.admit_spec::<K>(caller, named, written).await?;
+                let mut spec = node.admit_spec::<K>(caller, named, written).await?;
+                node.cluster.known().look(|state| follow(state, &mut spec));
                 if let Some(command) = release {
                     node.cluster.commit(None, command).await?;
                 }
@@ -399,6 +398,11 @@ impl<'a> Planner<'a> {
             None => self.node.cluster.known().look(read),
         }
     }
+}
+
+fn with_fields(written: &Value, kept: &BTreeMap<String, Value>) -> Value {
+    let fields = written.as_object().cloned().unwrap_or_default();
+    fields.into_iter().chain(kept.clone()).collect()
 }
 
 /// The current values of the fields that a declaration leaves to operators.

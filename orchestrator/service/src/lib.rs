@@ -13,6 +13,8 @@ mod access;
 mod actions;
 mod admission;
 mod apply;
+mod autoscaler;
+pub mod certificates;
 mod error;
 mod gitops;
 pub mod leader;
@@ -52,6 +54,7 @@ pub use sessions::balancer::{Balancer, Endpoint};
 pub use sessions::calls::{GuestCall, JobOutput, Output};
 pub use sessions::console_lock::Consoles;
 pub use sessions::datagrams::DATAGRAM_BYTES_MAX;
+pub use sessions::traffic::{InFlight, Traffic};
 
 const READY_WAIT_MAX: Duration = Duration::from_secs(3);
 
@@ -81,6 +84,10 @@ pub struct Node<H = Drivers, S = Volumes> {
     pub spares: orchestrator_node::spares::Spares,
     pub name_locks: name_locks::NameLocks,
     pub guests: orchestrator_node::guest::Guests,
+    pub logs: orchestrator_node::logs::Logs,
+    pub traffic: Traffic,
+    /// The tables of the configuration that `config` lacks.
+    pub host: std::sync::Arc<blixard_api::config::HostConfig>,
     /// Uploads are spooled on this directory's filesystem.
     pub images_dir: std::path::PathBuf,
     /// False until the node has joined its cluster after a start.

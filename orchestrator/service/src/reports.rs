@@ -3,3 +3,4 @@
 pub(super) mod activity;
 pub(super) mod doctor;
 pub(super) mod metrics;
+mod workload_metrics;

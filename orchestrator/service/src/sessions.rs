@@ -6,3 +6,5 @@ pub(super) mod console_lock;
 pub(super) mod consoles;
 pub(super) mod datagrams;
 pub(super) mod guests;
+pub(super) mod logs;
+pub(super) mod traffic;

@@ -134,6 +134,9 @@ async fn outcome(node: &Service, spec: &VmSpec, phase: &str, verb: &str) -> Stri
 
 async fn service(cluster: Cluster, here: Here, directory: &std::path::Path) -> Service {
     Service {
+        host: Default::default(),
+        traffic: Default::default(),
+        logs: orchestrator_node::logs::Logs::new("".as_ref()),
         functions: crate::daemon::functions::unused(directory, &cluster).await,
         cluster,
         hypervisor: here.clone(),

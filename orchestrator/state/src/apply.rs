@@ -103,6 +103,7 @@ impl State {
             Change::Ceph(change) => self.change_ceph(change)?,
             Change::Network(change) => self.change_network(change)?,
             Change::Route(change) => self.change_route(change)?,
+            Change::Certificate(change) => self.change_certificate(change, at_ms)?,
             Change::Deployment(change) => self.change_deployment(change, at_ms)?,
             Change::Automation(AutomationChange::Place { vm, node, reason }) => {
                 self.place(vm, *node, Some(reason), at_ms)?;

@@ -38,6 +38,7 @@ pub use operations::{ForkedVolume, Operation, OperationChange, OperationKind};
 pub use resources::automation::AutomationChange;
 pub use resources::ceph::Assignment;
 pub use resources::ceph::{CephAccess, CephChange};
+pub use resources::certificates::{CertificateChange, CertificateOrder};
 pub use resources::deployments::{DeploymentChange, RolloutStep};
 pub use resources::functions::FunctionChange;
 pub use resources::functions::Rebuilt;
@@ -166,6 +167,9 @@ pub struct State {
         skip_serializing_if = "is_default"
     )]
     pub operations: BTreeMap<String, Operation>,
+    /// By [`State::certificate_id`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    certificate_orders: BTreeMap<String, CertificateOrder>,
     #[serde(skip)]
     index: Index,
     #[serde(skip)]
@@ -356,6 +360,7 @@ impl Default for State {
             tenancy: Box::default(),
             automation: Box::default(),
             operations: BTreeMap::new(),
+            certificate_orders: BTreeMap::new(),
             deployments: BTreeMap::new(),
             forgotten: wire::request_ids::Forgotten::default(),
             health: Box::default(),
@@ -413,6 +418,11 @@ impl State {
     /// The resources that VMs have reserved on a node. Measured usage never counts (protocol rule 41).
     pub fn taken(&self, node: NodeId) -> Resources {
         self.index.taken.get(&node).copied().unwrap_or_default()
+    }
+
+    /// The removed nodes, each with the time of its removal.
+    pub fn removed_nodes(&self) -> &BTreeMap<NodeId, u64> {
+        &self.gone
     }
 
     /// VMs that are placed on the node or are migrating to it.

@@ -2,6 +2,7 @@
 
 pub(crate) mod automation;
 pub(crate) mod ceph;
+pub(crate) mod certificates;
 pub(crate) mod deployments;
 pub(crate) mod functions;
 pub(crate) mod grants;

@@ -8,6 +8,7 @@ pub(crate) mod hardware;
 mod lifecycle;
 pub(crate) mod live;
 pub(crate) mod migration;
+mod root;
 pub(crate) mod sandboxes;
 
 use std::time::Duration;
@@ -30,6 +31,7 @@ impl State {
         let spec = &definition.spec;
         let mut vm = Vm::new(spec.clone(), self.revision);
         vm.images = self.resolve_images(spec);
+        vm.guest.created_ms = if self.schema >= 12 { at_ms } else { 0 };
         self.inherit_classes(spec);
         self.vms.insert(spec.name.clone(), vm);
         self.record_disks(spec);
@@ -58,6 +60,10 @@ impl State {
         let VmDefinition { spec, settings } = definition;
         self.check_shared(definition)?;
         self.check_unreserved(spec)?;
+        let (is_live, replaces_root) = (
+            self.changes_live_to(definition),
+            self.replaced_image(spec).is_some(),
+        );
         let vm = self.vm(&spec.name)?;
         if vm.spec == *spec && vm.guest.settings == **settings {
             return Ok(());
@@ -65,20 +71,43 @@ impl State {
         if vm.template().is_some() {
             return Err(ResourceError::Template(spec.name.clone()).into());
         }
-        if vm.changes_live_to(definition) {
-            vm.guest.settings.egress.clone_from(&settings.egress);
-            self.event(&spec.name, at_ms, "egress policy changed".to_owned());
+        if is_live {
+            let what = match vm.spec == *spec && vm.guest.settings.egress != settings.egress {
+                true => "egress policy changed",
+                false => "changed",
+            };
+            (vm.spec, vm.guest.settings) = (spec.clone(), (**settings).clone());
+            self.event(&spec.name, at_ms, what.to_owned());
             return Ok(());
         }
         if vm.placement.is_some() || vm.must_fence {
             return Err(Refused::Runs(spec.name.clone()));
         }
-        if vm.memory.is_some() && vm.guest.settings != **settings {
+        if vm.memory.is_some() && (vm.guest.settings != **settings || replaces_root) {
             return Err(Refused::Suspended(spec.name.clone()));
         }
         let what = self.become_spec(&spec.name, definition.clone())?;
         self.event(&spec.name, at_ms, what.to_owned());
         Ok(())
+    }
+
+    /// Whether a VM that runs or is suspended can take this definition without a reboot.
+    pub fn changes_live_to(&self, definition: &VmDefinition) -> bool {
+        self.vms.get(&definition.spec.name).is_some_and(|vm| {
+            let (old, mut spec) = (&vm.guest.settings, definition.spec.clone());
+            if self.schema >= 12 && (vm.placement.is_some() || vm.memory.is_some()) {
+                (spec.labels, spec.ports, spec.idle) =
+                    (vm.spec.labels.clone(), vm.spec.ports.clone(), vm.spec.idle);
+            } else if (&old.udp_ports, &old.listen_on)
+                != (
+                    &definition.settings.udp_ports,
+                    &definition.settings.listen_on,
+                )
+            {
+                return false;
+            }
+            vm.next.is_none() && vm.spec == spec && old.boots_like(&definition.settings)
+        })
     }
 
     /// Gives a VM the definition that it would have after a reboot. Only for a private copy of the state.
@@ -107,6 +136,7 @@ impl State {
         definition: VmDefinition,
     ) -> Result<&'static str, Refused> {
         let VmDefinition { spec, settings } = definition;
+        self.replace_root(&spec)?;
         self.configure_guest(name, &settings);
         self.keep_as_volumes(name, |_, disk| {
             !spec.disks.iter().any(|it| it.name == *disk)
@@ -666,7 +696,7 @@ impl Vm {
         }
     }
 
-    /// Whether the definition differs only in what needs no reboot.
+    /// Whether the definition differs only in settings that need no reboot.
     pub fn changes_live_to(&self, definition: &VmDefinition) -> bool {
         self.next.is_none()
             && self.spec == definition.spec

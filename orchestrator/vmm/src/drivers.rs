@@ -1,6 +1,9 @@
 //! A node's drivers, and what its host can run.
 
 mod router;
+mod usage;
+
+pub use usage::Usage;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -48,7 +48,7 @@ const WALL_RETRY: Duration = Duration::from_secs(60);
 /// Marker file for a VM that keeps running when its node is partitioned.
 pub(super) const RUNS_ON: &str = "runs-on";
 /// Holds the length of the console log at the start of the instance.
-pub(super) const LOG_START: &str = "log-start";
+pub(crate) const LOG_START: &str = "log-start";
 const LOG_CHUNK_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs the VMs of one node.

@@ -104,6 +104,18 @@ impl Runner {
         Ok(())
     }
 
+    pub(crate) async fn usage(
+        &self,
+        name: &Name,
+        generation: Generation,
+    ) -> Option<crate::drivers::Usage> {
+        let vm = Supervised::open(self.layout.folder(name, generation)).ok()?;
+        tokio::task::spawn_blocking(move || vm.usage())
+            .await
+            .ok()?
+            .ok()
+    }
+
     fn open(&self, vm: &VmInstance) -> io::Result<Supervised> {
         Supervised::open(self.layout.folder(&vm.name, vm.generation))
     }

@@ -19,7 +19,8 @@ viewer GET volumes/_/mirror buckets pools images images/_ networks services ingr
 viewer GET functions functions/_ secrets nodes nodes/_/vms whoami namespaces
 viewer GET settings recovery-points kinds gitops gitops/_ backups backups/_ buckets/_
 viewer GET deployments/_ ingresses/_ namespaces/_ networks/_ secrets/_ services/_
-viewer GET volumes/_ functions/_/details vms/_/egress
+viewer GET volumes/_ functions/_/details vms/_/egress vms/_/logs vms/_/usage
+viewer GET deployments/_/logs
 viewer POST plan validate dry-run apply functions/_/logs
 viewer* GET storage last-known doctor starts /metrics
 operator GET vms/_/console vms/_/agent vms/_/ports/_ images/_/_ image-import

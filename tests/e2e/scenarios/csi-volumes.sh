@@ -18,7 +18,7 @@ start_plugin() {
 }
 is_ready() { eventually json_matches .ready.value plugin "$1" Probe; }
 # signal N SIGNAL NAME: returns once the process has exited.
-signal() { node "$1" "pid=\$(cat /run/$3.pid); kill -$2 \$pid; while grep -qs '^State:.[^Z]' /proc/\$pid/status; do sleep 0.1; done"; }
+signal() { node "$1" "pid=\$(cat /run/$3.pid); kill -$2 \$pid; while grep -qs '^State:.[^Z]' /proc/\$pid/task/*/status; do sleep 0.1; done"; }
 start() {
     eventually node "$1" true
     start_server "$1"

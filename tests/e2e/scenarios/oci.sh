@@ -17,6 +17,12 @@ add_programs() {
     chroot rootfs /bin/busybox --install -s /bin
 }
 
+# add_files PATH...: copies files and directories to the same place in the image, with the libraries that they need.
+add_files() {
+    cp -rL --parents "$@" rootfs
+    { find -L "$@" -type f -exec ldd {} + 2>/dev/null || true; } | grep -o '/[^ :]*' | sort -u | xargs -r cp -L --parents -t rootfs
+}
+
 # add_script NAME: writes standard input to rootfs/bin as a shell script.
 add_script() { { echo '#!/bin/sh' && cat; } | install /dev/stdin "rootfs/bin/$1"; }
 

@@ -19,12 +19,6 @@ import() {
     blixard image import "$1" oci-archive:image.tar
 }
 
-# add_files PATH...: copies files and directories to the same place in the image, with the libraries that they need.
-add_files() {
-    cp -rL --parents "$@" rootfs
-    { find -L "$@" -type f -exec ldd {} + 2>/dev/null || true; } | grep -o '/[^ :]*' | sort -u | xargs -r cp -L --parents -t rootfs
-}
-
 # Like the official images, each entrypoint starts as root, prepares its directory and drops its privileges.
 build_services() {
     local version=${POSTGRES%/bin}

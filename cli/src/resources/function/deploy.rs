@@ -34,11 +34,11 @@ impl Deploy {
         let context = &context.within(Some(blixard_api::access::default_namespace()));
         let invalid = |error: blixard_api::model::Invalid| Failure::unusable(error.to_string());
         let name = &function_name(&self.name).map_err(invalid)?;
-        let previous = match super::get(context, name).await {
-            Ok(function) if !self.reset => function.spec,
-            Err(error) if !error.is_absent() => return Err(error.into()),
-            _ => Box::default(),
+        let existing = match super::get(context, name).await {
+            Err(error) if error.is_absent() => None,
+            function => Some(function?.spec),
         };
+        let previous = existing.clone().filter(|_| !self.reset).unwrap_or_default();
         let mut spec = previous.clone();
         spec.image
             .take_if(|_| previous.runtime == Some(Runtime::Image));
@@ -50,6 +50,14 @@ impl Deploy {
             .map_err(Failure::unusable)?
             .deploy(context, self.percent)
             .await?;
+        if let Some(before) = existing {
+            let after = super::get(context, name).await?.spec;
+            crate::kind::FUNCTION.print_changes(
+                name,
+                &serde_json::json!(before),
+                &serde_json::json!(after),
+            );
+        }
         super::report(
             context,
             name,

@@ -36,8 +36,8 @@ pub(crate) struct Build {
     /// Time limit of each invocation [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     timeout: Option<u32>,
-    /// Set an environment variable. Repeatable
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = input::label)]
+    /// Set an environment variable; KEY alone takes its value from this shell. Repeatable
+    #[arg(short, long, value_name = "KEY[=VALUE]", value_parser = input::variable)]
     env: Vec<(String, String)>,
     /// Set an environment variable from `blixard secret`. Repeatable
     #[arg(long = "secret", value_name = "KEY=SECRET", value_parser = input::label)]
@@ -85,7 +85,7 @@ pub(crate) struct Policy {
     /// Invoke on this schedule, such as '*/5 * * * *'. Repeatable
     #[arg(long, value_name = "SCHEDULE")]
     cron: Vec<String>,
-    /// The time zone of the schedules [default: UTC]
+    /// The time zone of the schedules [default: the function's current one, or UTC]
     #[arg(long, alias = "timezone", value_name = "ZONE", requires = "cron")]
     time_zone: Option<String>,
     /// Invoke for each message in a NATS JetStream stream. Repeatable
@@ -143,13 +143,25 @@ impl Policy {
         if self.clear_triggers || self.http.is_some() {
             spec.http = self.http;
         }
+        // New triggers keep these options of the old ones.
+        let is_kept = !self.clear_triggers;
+        let time_zone = self
+            .time_zone
+            .or_else(|| spec.cron.first().filter(|_| is_kept)?.time_zone.clone());
+        let dead_letter = self.dead_letter.or_else(|| {
+            spec.jetstream
+                .first()
+                .filter(|_| is_kept)?
+                .dead_letter
+                .clone()
+        });
         if self.clear_triggers || !self.cron.is_empty() {
             spec.cron = self
                 .cron
                 .into_iter()
                 .map(|schedule| CronTrigger {
                     schedule,
-                    time_zone: self.time_zone.clone(),
+                    time_zone: time_zone.clone(),
                 })
                 .collect();
         }
@@ -159,7 +171,7 @@ impl Policy {
                 StreamTrigger {
                     stream: parts.next().unwrap_or_default(),
                     subject: parts.next(),
-                    dead_letter: self.dead_letter.clone(),
+                    dead_letter: dead_letter.clone(),
                 }
             };
             spec.jetstream = self.jetstream.iter().map(trigger).collect();

@@ -4,7 +4,7 @@ use blixard_api::definition::VmDefinition;
 use blixard_api::image::Image;
 use blixard_api::model::Name;
 use blixard_api::resources::{Done, Wanted};
-use blixard_manifest::image::{base, import};
+use blixard_manifest::image::base;
 use blixard_manifest::nix;
 use clap::Args;
 use hyper::Method;
@@ -32,10 +32,7 @@ impl Create {
         let mut vm = Box::new(self.settings.definition(self.settings.table(&self.name)?)?);
         match &self.settings.image {
             Some((_, Some(_))) if self.dry_run => vm.spec.disks[0].from = None,
-            Some((image, Some(source))) => {
-                Box::pin(import::pull(context, image.name.clone(), source)).await?;
-            }
-            _ => {}
+            _ => self.settings.import_image(context).await?,
         }
         Box::pin(check_volumes(context, &mut vm)).await;
         for disk in &mut vm.spec.disks {

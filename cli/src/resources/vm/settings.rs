@@ -6,17 +6,21 @@ use std::path::PathBuf;
 use blixard_api::definition::VmDefinition;
 use blixard_api::image::ImageRef;
 use blixard_api::model::Name;
+use blixard_manifest::image::import;
 use blixard_manifest::{Root, nix};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::{Failure, input};
+use crate::{Context, Ended, Failure, input};
 
 #[derive(Debug, Args)]
 pub(super) struct Settings {
     /// Boot a fork of this image, or of an OCI source such as oci://redis:7; `base` is built in. The disk gets the VM's name; enlarge it with `--disk NAME:SIZE`
     #[arg(long, value_name = "IMAGE[:VERSION]", value_parser = image)]
     pub(super) image: Option<(ImageRef, Option<String>)>,
+    /// Pull an oci:// image again, although the cluster has it
+    #[arg(long, requires = "image")]
+    pull: bool,
     #[command(flatten)]
     egress: crate::resources::egress::Rules,
     /// Number of vCPUs [default: 1]
@@ -37,9 +41,9 @@ pub(super) struct Settings {
     /// Add a disk. A bare SIZE is GiB. The guest mounts it at PATH, and formats it if it is empty. FROM is an export, EXPORT@SNAPSHOT or image:IMAGE to fork. Repeatable
     #[arg(long = "disk", value_name = "NAME[:SIZE][:/PATH][=FROM]", value_parser = input::disk)]
     disks: Vec<(Value, Option<String>)>,
-    /// Forward a TCP or UDP port of every node to the guest. Repeatable
-    #[arg(short, long = "port", value_name = "LISTEN:TO[/udp]", value_parser = input::port)]
-    ports: Vec<(Value, bool)>,
+    /// Forward a TCP or UDP port of every node to the guest; with 127.0.0.1, only from the nodes themselves. Repeatable
+    #[arg(short, long = "port", value_name = "[127.0.0.1:]LISTEN:TO[/udp]", value_parser = input::port)]
+    ports: Vec<input::Port>,
     /// Add a label. Repeatable
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = input::label)]
     labels: Vec<(String, String)>,
@@ -64,8 +68,8 @@ pub(super) struct Settings {
     /// The guest's host name [default: the VM's name]
     #[arg(long)]
     hostname: Option<Name>,
-    /// Set an environment variable of the entrypoint. Repeatable
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = input::label)]
+    /// Set an environment variable of the entrypoint; KEY alone takes its value from this shell. Repeatable
+    #[arg(short, long, value_name = "KEY[=VALUE]", value_parser = input::variable)]
     env: Vec<(String, String)>,
     /// Read such variables from lines of NAME=VALUE. Repeatable
     #[arg(long, value_name = "FILE", value_parser = input::env_file)]
@@ -82,6 +86,9 @@ pub(super) struct Settings {
     /// Set an environment variable to the value of a secret
     #[arg(long = "secret", value_name = "KEY=SECRET", value_parser = input::label)]
     secrets: Vec<(String, String)>,
+    /// Mount a secret as /run/secrets/FILE, on a tmpfs. Repeatable
+    #[arg(long = "secret-file", value_name = "[FILE=]SECRET", value_parser = input::secret_file)]
+    secret_files: Vec<(String, String)>,
     /// With `durable` or `replicated`, flushed writes survive the loss of the node; the latter is faster and needs Ceph [default: glidefs]
     #[arg(long, value_name = "CLASS")]
     storage_class: Option<blixard_api::storage::Backing>,
@@ -95,7 +102,7 @@ pub(super) struct Settings {
     #[arg(long, value_name = "COMMAND", conflicts_with = "health")]
     health_cmd: Option<String>,
     /// bios or uefi [default: that of the image]
-    #[arg(long, value_parser = blixard_manifest::image::import::firmware)]
+    #[arg(long, value_parser = import::firmware)]
     firmware: Option<blixard_api::definition::Firmware>,
     /// A QEMU CPU model that all nodes support [default: the host's CPU]
     #[arg(long, value_name = "MODEL")]
@@ -136,8 +143,8 @@ impl Settings {
             Vec::from_iter(
                 self.ports
                     .iter()
-                    .filter(|it| it.1 == is_udp)
-                    .map(|it| &it.0),
+                    .filter(|it| it.is_udp == is_udp)
+                    .map(|it| &it.entry),
             )
         };
         let mut table = json!({
@@ -177,14 +184,43 @@ impl Settings {
         } else {
             "command"
         }] = json!(self.command);
-        table["devices"] = json!(BTreeMap::from_iter(self.devices.clone()));
-        table["egress"] = json!(self.egress.policy());
-        (table["user"], table["restart"]) = (json!(self.user), json!(self.restart_policy));
+        self.add_remaining_fields(&mut table);
         if let Some(fields) = table.as_object_mut() {
             fields.retain(|_, it| is_given(it));
         }
         nix::expand_flake(&mut table, &Root::working_directory()).map_err(Failure::unusable)?;
         Ok(table)
+    }
+
+    fn add_remaining_fields(&self, table: &mut Value) {
+        let addresses = self
+            .ports
+            .iter()
+            .filter_map(|it| Some((it.entry["listen"].to_string(), it.address?)));
+        table["listen_on"] = json!(BTreeMap::from_iter(addresses));
+        table["secret_files"] = json!(BTreeMap::from_iter(self.secret_files.clone()));
+        table["devices"] = json!(BTreeMap::from_iter(self.devices.clone()));
+        table["egress"] = json!(self.egress.policy());
+        (table["user"], table["restart"]) = (json!(self.user), json!(self.restart_policy));
+    }
+
+    /// Imports the OCI source of `--image`, if it has one.
+    pub(super) async fn import_image(&self, context: &Context) -> Ended {
+        match &self.image {
+            Some((image, Some(source))) if self.pull => {
+                Box::pin(import::pull_again(context, image.name.clone(), source)).await?;
+            }
+            Some((image, Some(source))) => {
+                Box::pin(import::pull(context, image.name.clone(), source)).await?;
+            }
+            _ if self.pull => {
+                return Err(Failure::unusable(
+                    "--pull needs an OCI source, such as --image oci://redis:7",
+                ));
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     fn mounts(&self) -> Result<BTreeMap<&str, &Value>, Failure> {
@@ -217,7 +253,7 @@ impl Settings {
 
 /// The image, and the OCI source that it is imported from.
 fn image(text: &str) -> Result<(ImageRef, Option<String>), String> {
-    match blixard_manifest::image::import::name_for(text) {
+    match import::name_for(text) {
         Some(name) => Ok((
             ImageRef {
                 name,

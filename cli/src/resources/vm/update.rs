@@ -67,7 +67,13 @@ impl Update {
         merge(&mut table, &given);
         let mut options = ApplyRequest::default();
         (options.dry_run, options.restart) = (self.dry_run, self.restart);
-        let manifest = Manifest::of_vm(self.settings.definition(table)?);
+        let mut manifest = Manifest::of_vm(self.settings.definition(table)?);
+        if self.settings.image.is_some() {
+            manifest.follow_images();
+        }
+        if !self.dry_run {
+            self.settings.import_image(context).await?;
+        }
         Box::pin(apply::reconcile(context, manifest, options, self.wait))
             .await
             .map(drop)
@@ -106,7 +112,7 @@ fn merge(table: &mut Value, given: &Value) {
     }
 }
 
-fn unset(table: &mut Value, path: &str) -> Option<Value> {
+pub(crate) fn unset(table: &mut Value, path: &str) -> Option<Value> {
     // The key of a label can contain dots.
     if let Some(removed) = table.as_object_mut()?.remove(path) {
         return Some(removed);

@@ -48,6 +48,11 @@ if find_seed; then
     set --
     for file in /seed/hostname /seed/user-data /seed/process.json /seed/mounts.json /seed/shares; do [ -f $file ] && set -- "$@" $file; done
     [ $# -eq 0 ] || cp "$@" run/blixard
+    if [ -d /seed/secrets ]; then
+        if [ -L run/secrets ] || [ -f run/secrets ]; then rm run/secrets; fi
+        { mkdir -p run/secrets && mount -t tmpfs -o mode=755,nosuid,nodev,noexec secrets run/secrets; } || fail "cannot mount /run/secrets"
+        { cp /seed/secrets/* run/secrets && chmod 400 run/secrets/* && : >run/blixard/has-secrets; } || fail "cannot copy the secret files"
+    fi
     umount /seed
 fi
 

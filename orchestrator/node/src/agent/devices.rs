@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use blixard_api::definition::{Firmware, Hardware};
+use blixard_api::function::SecretValue;
 use blixard_api::model::{DiskSpec, Generation, Name};
 use serde_json::{Value, json};
 
@@ -275,19 +276,32 @@ pub(super) async fn cloud_init_drive(
 ) -> Result<Vec<u8>, StepError> {
     let mut definition = vm.definition();
     for (variable, name) in &vm.guest.settings.secrets {
-        let sealed = cluster
-            .known()
-            .look(|state| state.functions.secrets.get(name).cloned());
-        let sealed = sealed.ok_or_else(|| StepError::Lacks(format!("the secret `{name}`")))?;
-        definition
-            .settings
-            .env
-            .insert(variable.clone(), cluster.unseal(&sealed.0).await?);
+        let value = open_secret(cluster, name).await?;
+        if value.is_binary() {
+            return Err(HypervisorError(format!("secret `{name}` is binary, so it cannot be the variable {variable}; mount it with --secret-file")).into());
+        }
+        definition.settings.env.insert(variable.clone(), value.0);
+    }
+    let mut secret_files = Vec::new();
+    for (file, name) in &vm.guest.settings.secret_files {
+        let content = open_secret(cluster, name).await?.to_bytes();
+        secret_files.push((
+            file.as_str(),
+            content.ok_or_else(|| StepError::Lacks(format!("the secret `{name}`")))?,
+        ));
     }
     let mounts = guest_disks(disks, vm, vm.guest.settings.mounts.values()).await;
-    let drive = cloud_init::drive(&definition, mounts, vm.guest.network_changes);
+    let drive = cloud_init::drive(&definition, mounts, &secret_files, vm.guest.network_changes);
     Ok(drive
         .map_err(|error| HypervisorError(format!("cannot build the cloud-init drive: {error}")))?)
+}
+
+async fn open_secret(cluster: &Cluster, name: &Name) -> Result<SecretValue, StepError> {
+    let sealed = cluster
+        .known()
+        .look(|state| state.functions.secrets.get(name).cloned());
+    let sealed = sealed.ok_or_else(|| StepError::Lacks(format!("the secret `{name}`")))?;
+    Ok(SecretValue(cluster.unseal(&sealed.0).await?))
 }
 
 /// Describes some of the VM's disks to its guest agent.

@@ -11,12 +11,14 @@ use serde_json::{Value, json};
 
 /// Must stay the same for a guest that migrates between versions.
 const DRIVE_BYTES: usize = 4 << 20;
+const SECRET_FILES_BYTES_MAX: usize = 192 << 10;
 const AGENT_BYTES_MAX: usize = DRIVE_BYTES - (512 << 10);
 
 /// `mounts` describes the disks that the agent mounts.
 pub(crate) fn drive(
     vm: &VmDefinition,
     mounts: Vec<Value>,
+    secret_files: &[(&str, Vec<u8>)],
     network_changes: Option<u32>,
 ) -> io::Result<Vec<u8>> {
     let (name, mounts) = (
@@ -34,6 +36,15 @@ pub(crate) fn drive(
             .root_dir()
             .create_file(file)?
             .write_all(content.as_bytes())?;
+    }
+    if secret_files.iter().map(|it| it.1.len()).sum::<usize>() > SECRET_FILES_BYTES_MAX {
+        return Err(io::Error::other(
+            "the secret files of one VM must total at most 192 KiB",
+        ));
+    }
+    for (file, content) in secret_files {
+        let directory = filesystem.root_dir().create_dir("secrets")?;
+        directory.create_file(file)?.write_all(content)?;
     }
     match blixard_api::guest::executable().and_then(|it| std::fs::read(it).ok()) {
         Some(agent) if agent.len() <= AGENT_BYTES_MAX => filesystem

@@ -39,7 +39,7 @@ pub struct GlideFs {
 }
 
 impl GlideFs {
-    pub(super) fn source(&self, disk: &Name) -> Source {
+    pub(crate) fn source(&self, disk: &Name) -> Source {
         Source {
             export: disk.to_string(),
             server: self.socket.clone(),

@@ -4,8 +4,10 @@ use axum::extract::{Path, Query, Request, State};
 use axum::response::Response;
 use axum::{Extension, Json};
 use blixard_api::access::AccessRole::{Operator, Viewer};
+use blixard_api::logs::{Log, LogQuery};
 use blixard_api::model::Name;
 use blixard_api::requests::{LogCursor, Options};
+use blixard_api::workload::VmUsage;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
@@ -24,6 +26,9 @@ const CONSOLE_INPUT_BYTES_MAX: usize = 4096;
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         op("GET /v1/vms/{name}/log", Viewer, VM, "Read the console log", log).sends(Output::Bytes),
+        op("GET /v1/vms/{name}/logs", Viewer, VM, "Read the log from all nodes", vm_log).returns(of::<Log>).query::<LogQuery>(),
+        op("GET /v1/deployments/{name}/logs", Viewer, Object(Kind::Deployment), "Read the logs of all replicas", deployment_log).returns(of::<Log>).query::<LogQuery>(),
+        op("GET /v1/vms/{name}/usage", Viewer, VM, "Read what the running VM has used", usage).returns(of::<VmUsage>),
         op("GET /v1/vms/{name}/log-tail", Viewer, VM, "Read the console log from a cursor", follow_log).sends(Output::Bytes).query::<LogCursor>(),
         op("GET /v1/vms/{name}/console", Operator, VM, "Attach to the console", console).sends(Output::Upgrade),
         op("POST /v1/vms/{name}/console", Operator, VM, "Type on the console", console_input).takes(of::<String>).returns(of::<Value>),
@@ -38,6 +43,30 @@ async fn log(
     options: Query<Options>,
 ) -> Result<Vec<u8>, ApiError> {
     node.console_log(&key, &options).await
+}
+
+async fn vm_log(
+    node: State<Node>,
+    Extension(Key(key)): Extension<Key>,
+    query: Query<LogQuery>,
+) -> Reply<Log> {
+    node.vm_log(&key, query.0).await.map(Json)
+}
+
+async fn deployment_log(
+    node: State<Node>,
+    Extension(Key(key)): Extension<Key>,
+    query: Query<LogQuery>,
+) -> Reply<Log> {
+    node.deployment_log(&key, query.0).await.map(Json)
+}
+
+async fn usage(
+    node: State<Node>,
+    Extension(Key(key)): Extension<Key>,
+    options: Query<Options>,
+) -> Reply<VmUsage> {
+    node.vm_usage(&key, &options).await.map(Json)
 }
 
 async fn follow_log(

@@ -197,6 +197,11 @@ impl Node {
         };
         let secrets: BTreeMap<String, String> =
             spec.secrets.iter().map(open).collect::<Result<_>>()?;
+        if let Some((variable, _)) = secrets.iter().find(|it| it.1.contains('\0')) {
+            return Err(ApiError::invalid(format!(
+                "the secret of {variable} is binary, so it cannot be a variable; store it as Base64"
+            )));
+        }
         if secrets.values().map(String::len).sum::<usize>() > SECRET_BYTES_MAX {
             return Err(ApiError::invalid(
                 "the secrets of one function must total at most 64 KiB",

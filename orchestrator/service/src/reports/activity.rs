@@ -3,9 +3,10 @@
 use blixard_api::model::Name;
 use blixard_api::requests::Options;
 use blixard_api::resources::VmActivity;
+use blixard_api::workload::VmUsage;
 use futures_util::future::join_all;
 
-use crate::Node;
+use crate::{ApiError, Node, Result};
 use orchestrator_vmm::{Hypervisor, VmInstance};
 
 impl<H: Hypervisor, S> Node<H, S> {
@@ -49,5 +50,29 @@ impl<H: Hypervisor, S> Node<H, S> {
             written_bytes: usage.written_bytes,
             connections: usage.connections,
         })
+    }
+}
+
+impl Node {
+    pub async fn vm_usage(&self, name: &Name, options: &Options) -> Result<VmUsage> {
+        let stopped = || ApiError::conflict(format!("VM `{name}` is not running"));
+        let (node, generation) = self
+            .last_known_vm(name)
+            .await?
+            .runs_at()
+            .ok_or_else(stopped)?;
+        if let Some(other) = self.forward_to(Some(node), options)? {
+            return other.get(&format!("/v1/vms/{name}/usage")).await;
+        }
+        let sample = self
+            .hypervisor
+            .usage(name, generation)
+            .await
+            .ok_or_else(stopped)?;
+        let mut usage = VmUsage::default();
+        usage.cpu_ms = u64::try_from(sample.cpu.as_millis()).unwrap_or(u64::MAX);
+        (usage.memory_bytes, usage.read_bytes, usage.written_bytes) =
+            (sample.memory_bytes, sample.read_bytes, sample.written_bytes);
+        Ok(usage)
     }
 }

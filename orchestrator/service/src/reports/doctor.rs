@@ -89,6 +89,17 @@ impl Node {
             report.check("operations", aborted.is_empty(), Severity::Warning, format!("still cleaning up after {aborted}; check the store, and see blixardd's log"));
             check_hardware(state, &mut report);
         });
+        let findings = self.certificate_findings();
+        let problems = findings
+            .iter()
+            .filter_map(|it| Some(format!("ingress `{}`: {}", it.route, it.problem.as_ref()?)));
+        let problems = Vec::from_iter(problems.take(NAMED_MAX)).join(". ");
+        report.check(
+            "certificates",
+            problems.is_empty(),
+            Severity::Warning,
+            problems,
+        );
         [report.all, nodes].concat()
     }
 

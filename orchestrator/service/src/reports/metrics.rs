@@ -20,9 +20,9 @@ use orchestrator_state::{Kind, State};
 /// For GlideFS and Ceph. Prometheus gives up after 10 s by default.
 const SOURCE_WAIT_MAX: Duration = Duration::from_secs(5);
 
-type Labels = Vec<(&'static str, String)>;
+pub(super) type Labels = Vec<(&'static str, String)>;
 
-struct Scrape(Registry);
+pub(super) struct Scrape(Registry);
 
 impl Scrape {
     fn gauge(&mut self, name: &str, help: &str, value: impl Into<u64>) {
@@ -33,7 +33,12 @@ impl Scrape {
         );
     }
 
-    fn gauges(&mut self, name: &str, help: &str, rows: impl IntoIterator<Item = (Labels, f64)>) {
+    pub(super) fn gauges(
+        &mut self,
+        name: &str,
+        help: &str,
+        rows: impl IntoIterator<Item = (Labels, f64)>,
+    ) {
         let family = Family::<Labels, Gauge<f64, AtomicU64>>::default();
         for (labels, value) in rows {
             family.get_or_create(&labels).set(value);
@@ -41,21 +46,39 @@ impl Scrape {
         self.0.register(name, help, family);
     }
 
-    fn counters(&mut self, name: &str, help: &str, rows: impl IntoIterator<Item = (Labels, u64)>) {
+    pub(super) fn counters(
+        &mut self,
+        name: &str,
+        help: &str,
+        rows: impl IntoIterator<Item = (Labels, u64)>,
+    ) {
         let family = Family::<Labels, Counter>::default();
         for (labels, value) in rows {
             family.get_or_create(&labels).inc_by(value);
         }
         self.0.register(name, help, family);
     }
+
+    pub(super) fn seconds(
+        &mut self,
+        name: &str,
+        help: &str,
+        rows: impl IntoIterator<Item = (Labels, Duration)>,
+    ) {
+        let family = Family::<Labels, Counter<f64, AtomicU64>>::default();
+        for (labels, value) in rows {
+            family.get_or_create(&labels).inc_by(value.as_secs_f64());
+        }
+        self.0.register(name, help, family);
+    }
 }
 
-fn label(key: &'static str, value: impl ToString) -> Labels {
+pub(super) fn label(key: &'static str, value: impl ToString) -> Labels {
     vec![(key, value.to_string())]
 }
 
 /// The resources of `default` and of the whole cluster have no `namespace` label.
-fn identity(
+pub(super) fn identity(
     state: &State,
     name: &'static str,
     kind: Kind,
@@ -98,6 +121,8 @@ impl Node {
             recovery_metrics(&mut scrape, state);
         });
         self.function_metrics(&mut scrape);
+        self.ingress_metrics(&mut scrape);
+        Box::pin(self.vm_metrics(&mut scrape)).await;
         self.storage_metrics(&mut scrape).await;
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &scrape.0)

@@ -24,7 +24,7 @@ impl Rules for kinds::Ingress {
     ];
 
     fn statuses(state: &State, key: &Name) -> Vec<Self::Status> {
-        Vec::from_iter(Self::current(state, key))
+        Vec::from_iter(state.ingresses.get(key).map(without_key))
     }
 
     fn localize(status: &mut Self::Status, names: &Localizer<'_>) {
@@ -32,7 +32,9 @@ impl Rules for kinds::Ingress {
     }
 
     fn current(state: &State, key: &Name) -> Option<Self::Spec> {
-        state.ingresses.get(key).map(without_key)
+        let mut spec = without_key(state.ingresses.get(key)?);
+        spec.tls.take_if(|_| spec.acme);
+        Some(spec)
     }
 
     fn references(spec: &mut Self::Spec, visit: Visit<'_>) {
@@ -48,20 +50,21 @@ impl Rules for kinds::Ingress {
         spec.normalize();
     }
 
-    fn validate(_: &State, spec: &Self::Spec) -> Result<()> {
+    fn validate(state: &State, spec: &Self::Spec) -> Result<()> {
         spec.check().map_err(ApiError::invalid)?;
         spec.tls
             .iter()
+            .filter(|_| stored_key(state, spec).is_none())
             .try_for_each(|it| certified_key(it).map(drop))
             .map_err(ApiError::invalid)
     }
 
     /// All teams share the ports 80 and 443. A route for every host, or with the other protocol, would lock them out.
     fn confine(state: &State, spec: &Self::Spec) -> Result<()> {
-        let claim = |it: &IngressSpec| (it.port(), it.host.is_some(), it.tls.is_some());
-        match (spec.port().get(), &spec.host, &spec.tls) {
+        let claim = |it: &IngressSpec| (it.port(), it.host.is_some(), it.has_tls());
+        match (spec.port().get(), &spec.host, spec.has_tls()) {
             _ if state.ingresses.get(&spec.name).map(claim) == Some(claim(spec)) => Ok(()),
-            (80, Some(_), None) | (443, Some(_), Some(_)) => Ok(()),
+            (80, Some(_), false) | (443, Some(_), true) => Ok(()),
             (80 | 443, ..) => Err(ApiError::forbidden(
                 "all teams share port 80 for HTTP and 443 for TLS, so a route there needs that protocol and a host; name a host, or choose another port",
             )),
@@ -89,8 +92,17 @@ impl Rules for kinds::Ingress {
     async fn prepare(node: &Node, spec: &mut Self::Spec, _: &mut Host) -> Result<()> {
         node.check_ports_free(vec![spec.port()], &format!("ingress `{}`", spec.name))
             .await?;
+        if spec.acme && node.host.acme.is_none() {
+            return Err(ApiError::conflict(
+                "`acme` needs a certificate authority; set `directory` in the [acme] table of each node's configuration",
+            ));
+        }
+        let stored = node.cluster.known().look(|state| stored_key(state, spec));
         if let Some(tls) = &mut spec.tls {
-            tls.key = node.cluster.seal(&tls.key).await?;
+            tls.key = match stored {
+                Some(sealed) => sealed,
+                None => node.cluster.seal(&tls.key).await?,
+            };
         }
         Ok(())
     }
@@ -103,6 +115,15 @@ impl Rules for kinds::Ingress {
         node.propose(Change::Route(RouteChange::DeleteIngress(key)), options)
             .await
     }
+}
+
+/// A route that is sent back as it was read has its certificate and no key. It keeps its sealed key.
+fn stored_key(state: &State, spec: &IngressSpec) -> Option<String> {
+    let (old, new) = (
+        state.ingresses.get(&spec.name)?.tls.as_ref()?,
+        spec.tls.as_ref()?,
+    );
+    (new.key.is_empty() && new.certificate == old.certificate).then(|| old.key.clone())
 }
 
 fn without_key(spec: &IngressSpec) -> IngressSpec {

@@ -31,12 +31,18 @@ impl Rules for kinds::Secret {
         serde_json::from_value(json!({"name": key, "value": "\0"})).ok()
     }
 
-    fn validate(_: &State, spec: &Self::Spec) -> Result<()> {
-        match spec.value.0.len() > SECRET_BYTES_MAX || spec.value.0.contains('\0') {
-            true => Err(ApiError::invalid(
-                "a secret must be text of at most 64 KiB; encode binary data as Base64",
+    fn validate(state: &State, spec: &Self::Spec) -> Result<()> {
+        match spec.value.to_bytes() {
+            Some(bytes) if bytes.len() > SECRET_BYTES_MAX => {
+                Err(ApiError::invalid("a secret must be at most 64 KiB"))
+            }
+            Some(_) if spec.value.is_binary() && state.schema < 12 => {
+                Err(orchestrator_cluster::raft::AskError::TooNew.into())
+            }
+            Some(_) => Ok(()),
+            None => Err(ApiError::invalid(
+                "a secret must be text without NUL; send binary data as \"\\u0000base64:\" and its Base64",
             )),
-            false => Ok(()),
         }
     }
 

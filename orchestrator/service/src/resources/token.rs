@@ -23,7 +23,9 @@ impl Rules for kinds::Token {
         Vec::from_iter(Self::current(state, key))
     }
 
-    fn localize(_: &mut Self::Status, _: &Localizer<'_>) {}
+    fn localize(status: &mut Self::Status, _: &Localizer<'_>) {
+        status.name = status.name.to_local();
+    }
 
     fn current(state: &State, key: &Name) -> Option<Self::Spec> {
         state
@@ -80,10 +82,21 @@ impl Rules for kinds::Token {
 impl Node {
     /// Returns the secret.
     pub async fn create_token(&self, caller: &Caller, token: Token) -> Result<String> {
-        let token = self.admit_spec::<kinds::Token>(caller, token, None).await?;
+        let mut token = self.admit_spec::<kinds::Token>(caller, token, None).await?;
         self.cluster
             .known()
             .look(|state| kinds::Token::validate(state, &token))?;
+        let holder = self
+            .cluster
+            .known()
+            .look(|state| kinds::Token::current(state, &token.name).filter(|_| state.schema >= 12));
+        if let Some(namespace) = token
+            .namespace
+            .as_ref()
+            .filter(|_| holder.is_some_and(|it| it.namespace != token.namespace))
+        {
+            token.name = token.name.qualified(namespace);
+        }
         let secret = format!("blx_{}", random_token()?);
         let hash = blake3::hash(secret.as_bytes()).to_string();
         self.cluster

@@ -71,6 +71,7 @@ impl Rules for kinds::Vm {
             written.and(Self::current(state, &spec.spec.name)).as_ref(),
             spec,
         );
+        state.pin_image(spec, false);
         let existing = state
             .vms
             .get(&spec.spec.name)
@@ -89,7 +90,16 @@ impl Rules for kinds::Vm {
         }
     }
 
+    fn follow_image(state: &State, spec: &mut Self::Spec) {
+        state.pin_image(spec, true);
+    }
+
     fn validate(state: &State, spec: &Self::Spec) -> Result<()> {
+        if spec.settings.autoscale.is_some() {
+            return Err(ApiError::invalid(
+                "`autoscale` is for a deployment; write [[deployment]], with this VM as its template",
+            ));
+        }
         admission::check_change(state, &spec.spec).map_err(ApiError::conflict)
     }
 
@@ -119,17 +129,39 @@ impl Rules for kinds::Vm {
     }
 
     fn diff(state: &State, spec: &Self::Spec, _: &Declaration, _: &[Declaration]) -> Diff {
-        let diff = Diff::of::<Self>(state, spec);
+        let (mut diff, replaced) = (
+            Diff::of::<Self>(state, spec),
+            state.replaced_image(&spec.spec),
+        );
+        if let Some((old, new)) = replaced {
+            let fate = if state.has_trash() {
+                "goes to the trash"
+            } else {
+                "is deleted"
+            };
+            let label =
+                |it: &blixard_api::image::Image| format!("{}:{}", it.name.local(), it.version);
+            diff = diff.with(
+                Action::Update,
+                &format!(
+                    "image: {} -> {} (the old root disk {fate})",
+                    label(old),
+                    label(new)
+                ),
+            );
+        }
         let needs_reboot = |vm: &Vm| {
             vm.placement.is_some()
                 || vm.wanted == Wanted::Suspended
-                    && (!vm.spec.boots_like(&spec.spec) || vm.guest.settings != *spec.settings)
+                    && (!vm.spec.boots_like(&spec.spec)
+                        || vm.guest.settings != *spec.settings
+                        || replaced.is_some())
         };
         match diff.action == Action::Update
             && state
                 .vms
                 .get(&spec.spec.name)
-                .is_some_and(|it| !it.changes_live_to(spec) && needs_reboot(it))
+                .is_some_and(|it| !state.changes_live_to(spec) && needs_reboot(it))
         {
             true => Diff {
                 action: Action::Restart,
@@ -215,6 +247,7 @@ pub(super) fn visit_uses(VmDefinition { spec, settings }: &mut VmDefinition, vis
     settings
         .secrets
         .values_mut()
+        .chain(settings.secret_files.values_mut())
         .for_each(|it| visit(Link::Uses, Kind::Secret, it));
     for share in &mut settings.shares {
         names::visit_within(&mut share.source, SHARE_PREFIX, |it| {

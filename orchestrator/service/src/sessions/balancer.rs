@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use crate::{ApiError, Node, Result};
 use orchestrator_cluster::raft::Cluster;
 use orchestrator_network::Source;
-use orchestrator_state::{Endpoints, State, VmChange};
+use orchestrator_state::{Change, DeploymentChange, Endpoints, State, VmChange};
 use orchestrator_vmm::Hypervisor;
 
 /// Clients that wait for one service on one port of a node. Further ones are refused, so that other services on that port
@@ -51,7 +51,8 @@ pub struct Balancer {
 enum Choice {
     /// The chosen endpoint, and the number of ready VMs.
     Connect(Endpoint, usize),
-    Wake(Name),
+    /// Wakes a VM, or starts the first replica of a deployment.
+    Wake(Box<Change>),
     Wait,
 }
 
@@ -65,6 +66,10 @@ impl Balancer {
             queue: Semaphore::new(QUEUE_MAX),
             waking: Semaphore::new(1),
         }
+    }
+
+    pub fn service(&self) -> &Name {
+        &self.service
     }
 
     /// Calls `connect` with one VM after another until it succeeds.
@@ -103,10 +108,10 @@ impl Balancer {
                         (_, Err(why)) => cause = Some(why),
                     }
                 }
-                Choice::Wake(vm) => {
+                Choice::Wake(change) => {
                     if let Ok(_waking) = self.waking.try_acquire() {
                         cause = cluster
-                            .commit(None, VmChange::Wake { vm })
+                            .commit(None, *change)
                             .await
                             .err()
                             .map(|it| it.to_string());
@@ -158,9 +163,19 @@ impl Balancer {
                     vms.len(),
                 )
             }
-            Endpoints::Starting(_) => Choice::Wait,
-            Endpoints::Asleep(vm) => Choice::Wake(vm.spec.name.clone()),
-            Endpoints::None => return None,
+            unready => match (unready, state.on_demand_deployment(service)) {
+                (_, Some(it)) if it.replicas == 0 => Choice::Wake(Box::new(Change::Deployment(
+                    DeploymentChange::Scale(it.name.clone(), 1),
+                ))),
+                (Endpoints::Asleep(vm), _) => Choice::Wake(Box::new(
+                    VmChange::Wake {
+                        vm: vm.spec.name.clone(),
+                    }
+                    .into(),
+                )),
+                (Endpoints::None, None) => return None,
+                _ => Choice::Wait,
+            },
         })
     }
 }

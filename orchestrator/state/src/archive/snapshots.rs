@@ -491,6 +491,9 @@ fn definition(
         .udp_ports
         .clone_from(&now.guest.settings.udp_ports);
     vm.settings.egress.clone_from(&now.guest.settings.egress);
+    vm.settings
+        .listen_on
+        .clone_from(&now.guest.settings.listen_on);
     vm.spec.on_partition = spec.on_partition;
     vm.settings.failover = now.guest.settings.failover;
     vm.settings.storage_class = now.guest.settings.storage_class;

@@ -34,12 +34,14 @@ impl Surroundings {
             notes.extend((!is_usable).then(|| format!("{what}, and is left out")));
             is_usable
         };
-        settings.secrets.retain(|_, it| {
-            keep(
-                exists(Kind::Secret, it),
-                format!("secret `{}` no longer exists", it.local()),
-            )
-        });
+        for secrets in [&mut settings.secrets, &mut settings.secret_files] {
+            secrets.retain(|_, it| {
+                keep(
+                    exists(Kind::Secret, it),
+                    format!("secret `{}` no longer exists", it.local()),
+                )
+            });
+        }
         settings.shares.retain(|it| {
             keep(
                 it.volume().is_none_or(|it| exists(Kind::Volume, &it)),

@@ -200,6 +200,18 @@ impl State {
         Ok(())
     }
 
+    /// Moves a disk that its VM has replaced to the trash, where it is a volume.
+    pub(crate) fn retire_disk(&mut self, name: &Name, size_gb: f64, at_ms: u64) {
+        let saved = Saved {
+            name: name.clone(),
+            namespace: Some(self.home(crate::Kind::Volume, name)),
+            at_ms,
+            vm: None,
+            disks: vec![self.save_disk(name, size_gb)],
+        };
+        self.retire(saved, self.retention_after(false));
+    }
+
     pub(super) fn retire_memory(
         &mut self,
         name: &Name,

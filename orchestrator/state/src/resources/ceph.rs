@@ -229,16 +229,28 @@ impl State {
             .functions
             .all
             .values()
-            .map(|it| (Kind::Function, &it.spec.name, &it.spec.secrets));
+            .filter(|it| it.spec.secrets.values().any(|it| it == name))
+            .map(|it| (Kind::Function, &it.spec.name));
         let vms = self
             .vms
             .values()
-            .flat_map(|vm| all_settings(vm).map(|it| (Kind::Vm, &vm.spec.name, &it.secrets)));
-        match functions
-            .chain(vms)
-            .find(|it| it.2.values().any(|it| it == name))
-        {
-            Some((kind, user, _)) => Err(ResourceError::InUse(
+            .filter(|vm| {
+                all_settings(vm)
+                    .flat_map(|it| it.used_secrets())
+                    .any(|it| it == name)
+            })
+            .map(|vm| (Kind::Vm, &vm.spec.name));
+        // A deployment without replicas needs its secrets for the next one.
+        let deployments = self
+            .deployments
+            .values()
+            .map(|it| &it.spec)
+            .filter(|it| {
+                self.schema >= 12 && it.template.settings.used_secrets().any(|it| it == name)
+            })
+            .map(|it| (Kind::Deployment, &it.name));
+        match functions.chain(vms).chain(deployments).next() {
+            Some((kind, user)) => Err(ResourceError::InUse(
                 Kind::Secret,
                 name.clone(),
                 kind,
@@ -270,8 +282,7 @@ impl State {
         VmDefinition { spec, settings }: &VmDefinition,
     ) -> Result<(), ResourceError> {
         if let Some(secret) = settings
-            .secrets
-            .values()
+            .used_secrets()
             .find(|it| !self.functions.secrets.contains_key(it))
         {
             return Err(ResourceError::NotFound(Kind::Secret, secret.clone()));

@@ -9,11 +9,15 @@ use blixard_api::definition::{Health, VmDefinition};
 use blixard_api::deployment::{DeploymentSpec, DeploymentStatus, Rollout, replica};
 use blixard_api::image::FROM_PREFIX;
 use blixard_api::model::Name;
+use blixard_api::network::ServiceSpec;
+use blixard_api::workload::{Workload, WorkloadState};
 use serde::{Deserialize, Serialize};
 
 use crate::{Change, Footprint, Kind, Phase, Refused, ResourceError, State, Vm, Wanted};
 
 pub(crate) const DEPLOYMENTS_MAX: usize = 1000;
+/// A replica that has not stopped this long after its grace period is deleted all the same.
+const STOP_MARGIN_S: u64 = 60;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -36,6 +40,7 @@ pub enum RolloutStep {
     Add(Name),
     /// Takes the replica out of its services.
     Retire(Name),
+    /// Shuts the replica down if it runs, and otherwise deletes it.
     Remove(Name),
     Complete,
     RollBack(String),
@@ -60,6 +65,9 @@ pub struct Deployment {
     /// Set while it is being deleted: whether the disks are kept.
     deleting: Option<bool>,
     members: BTreeMap<Name, Member>,
+    /// Tells its replicas from those of an earlier deployment of the same name. 0 if it was created before schema 12.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub created_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -142,13 +150,95 @@ fn retirement_order(vm: &Vm, serving: &[(&Vm, &Member)]) -> (bool, usize) {
     )
 }
 
-fn is_broken(vm: &Vm) -> bool {
-    vm.phase == Phase::Failed
-        || vm.phase == Phase::Stopped && !vm.restarts
-        || vm.runs_at().is_some() && vm.guest.health == Health::Unhealthy
-}
-
 impl State {
+    fn crash_loop<'a>(&self, vm: &'a Vm) -> Option<&'a Workload> {
+        let workload = vm.guest.workload.as_deref();
+        workload.filter(|it| self.schema >= 12 && it.state == WorkloadState::CrashLoop)
+    }
+
+    fn is_broken(&self, vm: &Vm) -> bool {
+        vm.phase == Phase::Failed
+            || vm.phase == Phase::Stopped && !vm.restarts
+            || vm.runs_at().is_some() && vm.guest.health == Health::Unhealthy
+            || self.crash_loop(vm).is_some()
+    }
+
+    fn failure_of(&self, vm: &Vm) -> String {
+        let crash = self.crash_loop(vm).map(|it| {
+            format!(
+                "crash loop with exit code {}: {}",
+                it.exit_code.unwrap_or(0),
+                it.last_output.join(" | ")
+            )
+        });
+        let why = crash
+            .as_deref()
+            .or(vm.why.as_deref())
+            .unwrap_or("it stopped or is unhealthy");
+        format!(
+            "replica `{}` failed: {}",
+            vm.spec.name,
+            why.trim_end_matches(": ")
+        )
+    }
+
+    /// Whether a replica that is being removed has a guest, and time left to shut it down.
+    fn may_shut_down(&self, it: &Deployment, vm: &Vm, now_ms: u64) -> bool {
+        let limit_s = u64::from(it.spec.drain_s) + vm.stop_wait().as_secs() + STOP_MARGIN_S;
+        self.schema >= 12
+            && vm.placement.is_some()
+            && (vm.wanted == Wanted::Stopped
+                || vm.wanted == Wanted::Running && vm.phase == Phase::Running)
+            && vm
+                .guest
+                .retired_ms
+                .is_none_or(|at| now_ms < at + limit_s * 1000)
+    }
+
+    /// The next replica whose requests have had their time.
+    fn removable<'a>(&'a self, it: &'a Deployment, now_ms: u64) -> Option<&'a Vm> {
+        let drain_ms = u64::from(it.spec.drain_s) * 1000;
+        it.members
+            .keys()
+            .filter_map(|name| self.vms.get(name))
+            .find(|vm| {
+                let is_stopping = vm.wanted == Wanted::Stopped
+                    && !vm.restarts
+                    && vm.guest.retired_ms.is_some()
+                    && self.may_shut_down(it, vm, now_ms);
+                vm.wanted != Wanted::Deleted
+                    && !is_stopping
+                    && (it.deleting.is_some()
+                        || vm
+                            .guest
+                            .retired_ms
+                            .is_some_and(|at| now_ms >= at + drain_ms))
+            })
+    }
+
+    /// Whether the service sends requests to the deployment's replicas.
+    pub fn selects(&self, service: &ServiceSpec, spec: &DeploymentSpec) -> bool {
+        let labels = &spec.template.spec.labels;
+        service
+            .selector
+            .iter()
+            .all(|(key, value)| labels.get(key) == Some(value))
+            && self.namespace_of(Kind::Service, &service.name)
+                == self.namespace_of(Kind::Deployment, &spec.name)
+    }
+
+    /// A deployment behind the service that scales to zero, and so may have no replica yet.
+    pub fn on_demand_deployment(&self, service: &ServiceSpec) -> Option<&DeploymentSpec> {
+        let specs = self
+            .deployments
+            .values()
+            .filter(|it| !it.is_deleting())
+            .map(|it| &it.spec);
+        specs
+            .filter(|it| it.autoscale().is_some_and(|it| it.min == 0))
+            .find(|it| self.selects(service, it))
+    }
+
     pub fn rollout_commands(&self, now_ms: u64) -> Vec<Change> {
         let steps = self.deployments.iter().filter_map(|(name, it)| {
             Some(DeploymentChange::Step(
@@ -238,20 +328,7 @@ impl State {
     fn next_step(&self, it: &Deployment, now_ms: u64) -> Option<RolloutStep> {
         let has_passed =
             |since_ms: u64, seconds: u32| now_ms >= since_ms + u64::from(seconds) * 1000;
-        let is_drained = |vm: &&Vm| {
-            vm.wanted != Wanted::Deleted
-                && (it.deleting.is_some()
-                    || vm
-                        .guest
-                        .retired_ms
-                        .is_some_and(|at| has_passed(at, it.spec.drain_s)))
-        };
-        if let Some(vm) = it
-            .members
-            .keys()
-            .filter_map(|name| self.vms.get(name))
-            .find(is_drained)
-        {
+        if let Some(vm) = self.removable(it, now_ms) {
             return Some(RolloutStep::Remove(vm.spec.name.clone()));
         }
         if it.deleting.is_some() {
@@ -262,20 +339,16 @@ impl State {
             member.revision == it.active.number
                 && !self.is_stranded(vm)
                 && (it.is_updating()
-                    || !is_broken(vm)
+                    || !self.is_broken(vm)
                     || !has_passed(member.created_ms, it.spec.timeout_s))
         };
         let (current, outdated): (Vec<&(&Vm, &Member)>, Vec<_>) =
             serving.iter().partition(is_current);
         let unready = current.iter().map(|it| it.0).find(|vm| !is_available(vm));
         if it.is_updating()
-            && let Some((vm, _)) = current.iter().find(|it| is_broken(it.0))
+            && let Some((vm, _)) = current.iter().find(|it| self.is_broken(it.0))
         {
-            return Some(RolloutStep::RollBack(format!(
-                "replica `{}` failed: {}",
-                vm.spec.name,
-                vm.why.as_deref().unwrap_or("it stopped or is unhealthy")
-            )));
+            return Some(RolloutStep::RollBack(self.failure_of(vm)));
         }
         let has_spare = serving.iter().filter(|it| is_available(it.0)).count()
             > it.spec.min_available.map_or(wanted, |it| it as usize);
@@ -336,6 +409,8 @@ impl State {
 
     fn pinned(&self, spec: &DeploymentSpec) -> Result<Box<VmDefinition>, Refused> {
         let mut template = spec.template.clone();
+        // A change of the scaling rules replaces no replica.
+        template.settings.autoscale = None;
         for disk in &mut template.spec.disks {
             if let Some(image) = disk.image() {
                 disk.from = Some(format!("{FROM_PREFIX}{}", self.find_image(&image)?));
@@ -350,7 +425,9 @@ impl State {
         now_ms: u64,
     ) -> Result<(), Refused> {
         let name = match change {
-            DeploymentChange::Put(spec) => self.put_deployment(spec).map(|()| &spec.name)?,
+            DeploymentChange::Put(spec) => {
+                self.put_deployment(spec, now_ms).map(|()| &spec.name)?
+            }
             DeploymentChange::Restart(name) => {
                 let spec = self.deployment(name)?.spec.clone();
                 let template = self.pinned(&spec)?;
@@ -385,7 +462,7 @@ impl State {
     }
 
     /// An unchanged template starts no update, so one that rolled back is not retried in a loop.
-    fn put_deployment(&mut self, spec: &DeploymentSpec) -> Result<(), Refused> {
+    fn put_deployment(&mut self, spec: &DeploymentSpec, now_ms: u64) -> Result<(), Refused> {
         let template = self.pinned(spec)?;
         replica(&template, "000000")
             .iter()
@@ -420,6 +497,7 @@ impl State {
                         seed: 0,
                         deleting: None,
                         members: BTreeMap::new(),
+                        created_ms: if self.schema >= 12 { now_ms } else { 0 },
                     },
                 );
             }
@@ -458,6 +536,10 @@ impl State {
                 );
             }
             RolloutStep::Retire(vm) => self.vm(vm)?.guest.retired_ms = Some(now_ms),
+            RolloutStep::Remove(vm) if self.may_shut_down(it, &self.vms[vm], now_ms) => {
+                self.vm(vm)?.guest.retired_ms.get_or_insert(now_ms);
+                self.want(vm, Wanted::Stopped, false, now_ms)?;
+            }
             RolloutStep::Remove(vm) if keeps_disks => self.delete_keeping_disks(vm, now_ms)?,
             RolloutStep::Remove(vm) => {
                 self.vm(vm)?.guest.is_purged |= skips_trash;

@@ -154,7 +154,12 @@ impl State {
                         .iter()
                         .any(|it| it.name == disk.name && it.from == disk.from)
             };
-            let vm = self.vms.get(&spec.name).filter(is_kept);
+            let is_replaced =
+                spec.disks[0].name == disk.name && self.replaced_image(spec).is_some();
+            let vm = self
+                .vms
+                .get(&spec.name)
+                .filter(|it| is_kept(it) && !is_replaced);
             if let Some(id) = vm.and_then(|it| it.images.get(&disk.name)) {
                 return Some(id);
             }

@@ -97,12 +97,16 @@ impl State {
                         .resolve(target.qualifier.as_ref(), 0)?;
                 }
                 self.check_ingress(ingress)?;
-                self.ingresses.insert(ingress.name.clone(), ingress.clone());
+                let mut stored = ingress.clone();
+                stored.tls = stored.tls.or_else(|| self.obtained_certificate(ingress));
+                self.ingresses.insert(ingress.name.clone(), stored);
+                self.forget_unused_orders();
             }
             RouteChange::DeleteIngress(name) => {
                 self.ingresses
                     .remove(name)
                     .ok_or_else(|| missing(Kind::Ingress, name))?;
+                self.forget_unused_orders();
             }
         }
         Ok(())
@@ -112,7 +116,7 @@ impl State {
     pub(crate) fn check_ingress(&self, new: &IngressSpec) -> Result<(), Refused> {
         self.check_port(new.port(), (Kind::Ingress, &new.name), |kind, name| {
             kind == Kind::Ingress
-                && (*name == new.name || self.ingresses[name].tls.is_some() == new.tls.is_some())
+                && (*name == new.name || self.ingresses[name].has_tls() == new.has_tls())
         })?;
         let mut others = self.ingresses.values().filter(|it| it.name != new.name);
         if others.clone().any(|it| self.shares_host(it, new)) {

@@ -93,7 +93,7 @@ impl Footprint {
                 Some("host paths: a kernel, an initrd, a shared directory or a Nix runner");
         }
         it.using(Kind::Network, &vm.settings.network)
-            .using(Kind::Secret, vm.settings.secrets.values())
+            .using(Kind::Secret, vm.settings.used_secrets())
             .using(Kind::Volume, &shares)
     }
 

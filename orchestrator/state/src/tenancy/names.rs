@@ -70,6 +70,13 @@ impl State {
     /// can be global.
     pub fn key_for(&self, namespace: Option<&Name>, kind: Kind, name: &Name, now_ms: u64) -> Name {
         let info = kind.info();
+        // A token has a qualified key only if its name was taken when it was created.
+        let token = namespace
+            .filter(|_| kind == Kind::Token)
+            .map(|it| name.qualified(it));
+        if let Some(key) = token.filter(|it| self.exists(kind, it)) {
+            return key;
+        }
         let is_global = !info.is_namespaced
             || info.may_be_global && namespace.is_none()
             || kind == Kind::Image && BUILT_IN.contains(&name.as_str());
@@ -173,7 +180,7 @@ impl State {
     /// An event does not name its subject's kind, so all resources with an unqualified key have to agree.
     pub fn namespace_of_event<'a>(&'a self, about: &'a Name) -> Option<&'a str> {
         about.qualifier().or_else(|| {
-            let kinds = [Kind::Vm, Kind::Function, Kind::Deployment].into_iter();
+            let kinds = [Kind::Vm, Kind::Function, Kind::Deployment, Kind::Ingress].into_iter();
             let mut all = kinds
                 .filter(|it| self.exists(*it, about))
                 .map(|it| self.namespace_of(it, about));

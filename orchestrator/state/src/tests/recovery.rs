@@ -1,5 +1,6 @@
 //! Failover policies, the trash, backups and wrong clocks in the state machine.
 
+mod applications;
 mod rollbacks;
 mod upgrades;
 

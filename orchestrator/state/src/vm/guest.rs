@@ -84,6 +84,9 @@ pub struct Guest {
     /// `None` if it booted before schema 12, and so keeps the devices of that time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub devices: Option<DeviceSet>,
+    /// Tells it from an earlier VM of the same name. 0 if it was created before schema 12.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub created_ms: u64,
 }
 
 /// The guest has a VM generation ID device, an I/O thread, and a network queue for each vCPU.

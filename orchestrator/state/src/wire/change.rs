@@ -52,6 +52,7 @@ pub enum Change {
     Ceph(CephChange),
     Network(NetworkChange),
     Route(RouteChange),
+    Certificate(crate::CertificateChange),
     Deployment(DeploymentChange),
     #[serde(rename = "operations")]
     Automation(AutomationChange),

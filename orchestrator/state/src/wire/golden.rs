@@ -117,6 +117,7 @@ fn every_command_occurs_in_a_log() {
         ("keys", variants::<KeyChange>()),
         ("network", variants::<NetworkChange>()),
         ("operations", variants::<AutomationChange>()),
+        ("certificate", variants::<CertificateChange>()),
         ("route", variants::<RouteChange>()),
         ("tenancy", variants::<TenancyChange>()),
         ("volume", variants::<VolumeChange>()),

@@ -62,7 +62,7 @@ pub enum Refused {
 pub enum ResourceError {
     #[error("{0} `{1}` not found; see `blixard {command} list`", command = .0.to_string().to_lowercase())]
     NotFound(Kind, Name),
-    #[error("{0} `{1}` already exists; delete it first, or change it with `blixard apply`")]
+    #[error("{0} `{1}` already exists; delete it first, or change it with `blixard {command} update`", command = .0.info().name)]
     Exists(Kind, Name),
     #[error("{0} `{1}` is used by {2} `{3}`; change or delete that first")]
     InUse(Kind, Name, Kind, Name),

@@ -9,8 +9,8 @@ use blixard_api::definition::VmSettings;
 use blixard_api::model::{Labels, VmSpec, is_plain_label};
 
 use crate::{
-    ArchiveChange, AutomationChange, CephChange, Change, CheckpointChange, Define,
-    DeploymentChange, FailoverChange, Found, FunctionChange, GrantChange, GuestReport,
+    ArchiveChange, AutomationChange, CephChange, CertificateChange, Change, CheckpointChange,
+    Define, DeploymentChange, FailoverChange, Found, FunctionChange, GrantChange, GuestReport,
     HealthChange, ImageChange, KeyChange, LiveChange, Moving, NetworkChange, NodeChange,
     OperationChange, OwnerChange, RolloutStep, RouteChange, SandboxChange, SnapshotChange,
     TenancyChange, UsageChange, VmChange, VolumeChange,
@@ -29,6 +29,15 @@ impl Change {
             Self::Node(change) => of_node(change),
             Self::Vm(change) => of_vm(change),
             Self::Image(change) => of_image(change),
+            Self::Route(RouteChange::PutIngress(it)) if it.acme || it.redirect_https.is_some() => {
+                12
+            }
+            Self::Certificate(
+                CertificateChange::Order { .. }
+                | CertificateChange::Challenge { .. }
+                | CertificateChange::Issued { .. }
+                | CertificateChange::Failed { .. },
+            ) => 12,
             Self::Network(NetworkChange::Put { .. } | NetworkChange::Delete { .. })
             | Self::Route(
                 RouteChange::PutService(_)
@@ -216,7 +225,7 @@ fn of_settings(settings: &VmSettings) -> u32 {
         "storage_class" | "secrets" => 9,
         "failover" => 10,
         "args" | "user" | "restart" | "mounts" | "udp_ports" | "egress" => 11,
-        "devices" | "storage_pool" => 12,
+        "devices" | "storage_pool" | "secret_files" | "listen_on" | "autoscale" => 12,
         _ => UNSUPPORTED,
     })
     .fold(7, u32::max)
@@ -392,6 +401,9 @@ mod tests {
             ("mounts", json!({"/a": "a"}), 11),
             ("egress", json!({"deny": ["all"]}), 11),
             ("devices", json!({"gpu": 1}), 12),
+            ("secret_files", json!({"a": "a"}), 12),
+            ("listen_on", json!({"80": "127.0.0.1"}), 12),
+            ("autoscale", json!({"max": 2, "requests": 1}), 12),
             ("storage_pool", json!("store"), 12),
             ("udp_ports", json!([{"listen": 1, "to": 1}]), 11),
         ];

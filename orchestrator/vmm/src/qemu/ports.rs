@@ -150,7 +150,9 @@ async fn turn(folder: &Path, key: &str) -> Option<OwnedSemaphorePermit> {
 }
 
 fn not_listening(port: NonZeroU16) -> DriverError {
-    DriverError::Failed(format!("the guest is not listening on port {port}"))
+    DriverError::Failed(format!(
+        "the guest is not listening on port {port}, or only on 127.0.0.1"
+    ))
 }
 
 /// QEMU does not show which connection is ours. An earlier, retransmitted attempt may be accepted just after this one

@@ -353,6 +353,13 @@ impl Supervised {
         })
     }
 
+    pub(super) fn usage(&self) -> io::Result<crate::drivers::Usage> {
+        Ok(crate::drivers::Usage {
+            written_bytes: disks::written_bytes(&self.directory),
+            ..crate::drivers::Usage::of_processes(&self.processes()?)
+        })
+    }
+
     pub(super) fn signal(&self, signal: Signal) -> io::Result<bool> {
         // A runner could undo SIGSTOP from another of its processes, or with a timer. It cannot thaw its cgroup.
         let freeze =

@@ -126,6 +126,27 @@ fn debian_services_and_podman_run_as_containers() -> Result<()> {
     run("stock-images", &[])
 }
 
+#[tier(full, workloads)]
+#[requires(cluster, "umoci", "openssl")]
+#[test]
+fn an_application_is_updated_scaled_and_debugged() -> Result<()> {
+    run("applications", &[])
+}
+
+#[tier(full, workloads)]
+#[requires(
+    cluster,
+    "umoci",
+    "skopeo",
+    "docker-registry",
+    "pg_ctlcluster",
+    "pebble"
+)]
+#[test]
+fn the_web_application_guide_reaches_https() -> Result<()> {
+    run("web-application", &[])
+}
+
 #[tier(standard)]
 #[requires(cluster)]
 #[test]

@@ -1,0 +1,149 @@
+//! Sets the replicas of deployments by their load. The steward samples all nodes, and only a change goes through Raft.
+
+mod policy;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use blixard_api::deployment::DeploymentSpec;
+use blixard_api::model::Name;
+use futures_util::future::join_all;
+use orchestrator_state::{Change, DeploymentChange, State};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::Node;
+use policy::{History, Load};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+const SAMPLE_WAIT_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct NodeLoad {
+    /// The peak of each service's concurrent requests.
+    requests: BTreeMap<Name, u32>,
+    /// The generation and CPU time of each ready replica that scales by CPU.
+    cpu: BTreeMap<Name, (u64, Duration)>,
+}
+
+impl Node {
+    /// Never returns.
+    pub async fn run_autoscaler(&self) {
+        let (started, mut histories) = (Instant::now(), BTreeMap::<Name, History>::new());
+        let mut last = (started, BTreeMap::new());
+        loop {
+            sleep(INTERVAL).await;
+            let specs = self.cluster.known().look(|state| {
+                let live = state
+                    .deployments
+                    .values()
+                    .filter(|it| !it.is_deleting() && !state.automation.is_fenced);
+                Vec::from_iter(
+                    live.filter(|it| it.spec.autoscale().is_some())
+                        .map(|it| it.spec.clone()),
+                )
+            });
+            let is_due = !specs.is_empty() && self.cluster.is_steward();
+            histories.retain(|name, _| is_due && specs.iter().any(|it| it.name == *name));
+            if !is_due {
+                continue;
+            }
+            let ((total, is_complete), now) = (self.cluster_load().await, Instant::now());
+            let usage = |vm: &Name| {
+                let (old, new): (&(u64, Duration), _) = last.1.get(vm).zip(total.cpu.get(vm))?;
+                (old.0 == new.0).then(|| new.1.saturating_sub(old.1).div_duration_f64(now - last.0))
+            };
+            let scalings = self.cluster.known().look(|state| {
+                Vec::from_iter(specs.iter().filter_map(|spec| {
+                    let current = state.deployments.get(&spec.name)?.spec.replicas;
+                    let load = load_of(state, spec, &total, usage);
+                    let history = histories.entry(spec.name.clone()).or_default();
+                    let wanted = history.decide(spec, current, load, is_complete, now - started);
+                    (wanted != current).then(|| (spec.name.clone(), wanted))
+                }))
+            });
+            last = (now, total.cpu);
+            for (name, replicas) in scalings {
+                // After a failure, the next sample decides again.
+                self.cluster
+                    .submit(
+                        None,
+                        Change::Deployment(DeploymentChange::Scale(name, replicas)),
+                    )
+                    .await
+                    .ok();
+            }
+        }
+    }
+
+    /// Also returns whether every node has responded.
+    async fn cluster_load(&self) -> (NodeLoad, bool) {
+        let expected = self.peers().len();
+        let (mut total, others) = tokio::join!(
+            self.local_load(),
+            self.ask_peers::<NodeLoad>("/cluster/load", &serde_json::Value::Null)
+        );
+        let is_complete = others.len() >= expected;
+        for other in others {
+            total.cpu.extend(other.cpu);
+            for (service, peak) in other.requests {
+                *total.requests.entry(service).or_default() += peak;
+            }
+        }
+        (total, is_complete)
+    }
+
+    pub async fn local_load(&self) -> NodeLoad {
+        let replicas = self.cluster.known().look(|state| {
+            let ready = state.on(self.cluster.me).filter(|it| it.is_ready());
+            Vec::from_iter(ready.filter_map(|vm| {
+                state
+                    .deployments
+                    .get(vm.guest.deployment.as_ref()?)?
+                    .spec
+                    .autoscale()?
+                    .cpu_percent?;
+                Some((vm.spec.name.clone(), vm.runs_at()?.1))
+            }))
+        });
+        let samples = replicas.into_iter().map(|(vm, generation)| async move {
+            let usage = timeout(SAMPLE_WAIT_MAX, self.hypervisor.usage(&vm, generation))
+                .await
+                .ok()??;
+            Some((vm, (generation.0, usage.cpu)))
+        });
+        NodeLoad {
+            cpu: join_all(samples).await.into_iter().flatten().collect(),
+            requests: self.traffic.take_peaks(),
+        }
+    }
+}
+
+fn load_of(
+    state: &State,
+    spec: &DeploymentSpec,
+    total: &NodeLoad,
+    usage: impl Fn(&Name) -> Option<f64>,
+) -> Load {
+    let own = total.requests.iter().filter(|it| {
+        state
+            .services
+            .get(it.0)
+            .is_some_and(|it| state.selects(it, spec))
+    });
+    let is_replica = |vm: &&Name| {
+        state
+            .vms
+            .get(*vm)
+            .is_some_and(|it| it.guest.deployment.as_ref() == Some(&spec.name))
+    };
+    Load {
+        requests: own.map(|it| it.1).sum(),
+        cpus: total
+            .cpu
+            .keys()
+            .filter(is_replica)
+            .filter_map(usage)
+            .collect(),
+    }
+}

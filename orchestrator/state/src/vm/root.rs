@@ -1,0 +1,94 @@
+//! Gives a container VM a new image. Pure.
+//!
+//! The VM's root disk goes to the trash, and its name gets a new export, which the next start forks from the new image.
+
+use blixard_api::definition::VmDefinition;
+use blixard_api::image::{BUILT_IN, COMMAND_LINE, FROM_PREFIX, Image};
+use blixard_api::model::VmSpec;
+
+use crate::{Refused, State, Vm};
+
+impl State {
+    /// The image of the VM's root disk, if the VM can have that disk replaced.
+    fn container_image(&self, vm: &Vm) -> Option<&Image> {
+        let root = vm.spec.disks.first().filter(|_| self.schema >= 12)?;
+        let is_own = vm.created.contains(&root.name) || !vm.made.contains(&root.name);
+        let is_plain =
+            vm.guest.role.is_none() && vm.guest.deployment.is_none() && vm.guest.rollback.is_none();
+        let image = self.image(vm.images.get(&root.name)?)?;
+        (is_own && is_plain && !self.volumes.contains_key(&root.name) && image.has_blixard_init())
+            .then_some(image)
+    }
+
+    /// The old and the new image, if this spec replaces its VM's root disk.
+    pub fn replaced_image(&self, spec: &VmSpec) -> Option<(&Image, &Image)> {
+        let vm = self.vms.get(&spec.name)?;
+        let (old, new) = (vm.spec.disks.first()?, spec.disks.first()?);
+        let wanted = new
+            .image()
+            .filter(|_| old.name == new.name && old.from != new.from)?;
+        Some((self.container_image(vm)?, self.find_image(&wanted).ok()?))
+            .filter(|it| it.0.id != it.1.id)
+    }
+
+    /// Whether the spec only gives another name to the image that its VM's root disk comes from.
+    pub fn renames_image(&self, spec: &VmSpec) -> bool {
+        let find = || {
+            let current = self.container_image(self.vms.get(&spec.name)?)?;
+            Some(current.id == self.find_image(&spec.disks.first()?.image()?).ok()?.id)
+        };
+        find().unwrap_or(false)
+    }
+
+    /// An image without a version means the version that a container VM has. With `follows`, it means the newest, except for
+    /// a built-in image: a VM of `base` keeps its programs on the root disk.
+    pub fn pin_image(&self, definition: &mut VmDefinition, follows: bool) {
+        let Some(vm) = self.vms.get(&definition.spec.name) else {
+            return;
+        };
+        let (Some(current), Some(old), Some(root)) = (
+            self.container_image(vm),
+            vm.spec.disks.first(),
+            definition.spec.disks.first_mut(),
+        ) else {
+            return;
+        };
+        let Some(wanted) = root
+            .image()
+            .filter(|it| it.version.is_none() && it.name == current.name && root.name == old.name)
+        else {
+            return;
+        };
+        let is_container = current.command_line.starts_with(COMMAND_LINE)
+            && !BUILT_IN.contains(&current.name.as_str());
+        root.from = match self.find_image(&wanted) {
+            Ok(newest) if follows && is_container && newest.version > current.version => {
+                Some(format!("{FROM_PREFIX}{newest}"))
+            }
+            _ => old.from.clone(),
+        };
+    }
+
+    /// The VM must be on no node.
+    pub(super) fn replace_root(&mut self, spec: &VmSpec) -> Result<(), Refused> {
+        let Some((old, new)) = self.replaced_image(spec) else {
+            return Ok(());
+        };
+        let (what, at_ms) = (format!("image changed from {old} to {new}"), self.latest_ms);
+        let (vm, root) = (&self.vms[&spec.name], &spec.disks[0].name);
+        let size_gb = vm
+            .created
+            .contains(root)
+            .then(|| self.disk_gb(vm, &vm.spec.disks[0]));
+        if let Some(size_gb) = size_gb {
+            self.retire_disk(root, size_gb, at_ms);
+        }
+        self.ledger.disks.remove(root);
+        let vm = self.vm(&spec.name)?;
+        vm.made.remove(root);
+        vm.created.remove(root);
+        vm.images.remove(root);
+        self.event(&spec.name, at_ms, what);
+        Ok(())
+    }
+}
