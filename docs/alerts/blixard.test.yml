@@ -274,6 +274,36 @@ tests:
               summary: "Over 5% of ingress requests fail. See `blixard service list`."
               runbook: docs/guides/networking.md
 
+  - name: BlixardCertificateInvalid
+    interval: 1m
+    input_series:
+      - { series: 'blixard_ingress_certificate_valid{job="blixard",instance="n1",route="shop"}', values: 1x30 0x40 }
+      - { series: 'blixard_raft_quorum{job="blixard",instance="n1"}', values: 1x71 }
+    alert_rule_test:
+      - { alertname: BlixardCertificateInvalid, eval_time: 40m, exp_alerts: [] }
+      - alertname: BlixardCertificateInvalid
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { job: blixard, severity: page, route: shop }
+            exp_annotations:
+              summary: "Route shop has no valid certificate. See `blixard doctor`."
+              runbook: docs/guides/networking.md
+
+  - name: BlixardCertificateExpiring
+    interval: 1m
+    input_series:
+      - { series: 'blixard_ingress_certificate_expiring{job="blixard",instance="n1",route="shop"}', values: 0x30 1x40 }
+      - { series: 'blixard_raft_quorum{job="blixard",instance="n1"}', values: 1x71 }
+    alert_rule_test:
+      - { alertname: BlixardCertificateExpiring, eval_time: 45m, exp_alerts: [] }
+      - alertname: BlixardCertificateExpiring
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { job: blixard, severity: ticket, route: shop }
+            exp_annotations:
+              summary: "The certificate of route shop expires soon. See `blixard doctor`."
+              runbook: docs/guides/networking.md
+
   - name: BlixardGitopsFailing
     interval: 1m
     input_series:

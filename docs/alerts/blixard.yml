@@ -160,6 +160,23 @@ groups:
           summary: "Over 5% of ingress requests fail. See `blixard service list`."
           runbook: docs/guides/networking.md
 
+      # The duration leaves a new ACME route time for its first orders.
+      - alert: BlixardCertificateInvalid
+        expr: max by (job, namespace, route) (blixard_ingress_certificate_valid and on (job, instance) blixard_raft_quorum == 1) == 0
+        for: 10m
+        labels: { severity: page }
+        annotations:
+          summary: "Route {{ $labels.route }} has no valid certificate. See `blixard doctor`."
+          runbook: docs/guides/networking.md
+
+      - alert: BlixardCertificateExpiring
+        expr: max by (job, namespace, route) (blixard_ingress_certificate_expiring and on (job, instance) blixard_raft_quorum == 1) == 1
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The certificate of route {{ $labels.route }} expires soon. See `blixard doctor`."
+          runbook: docs/guides/networking.md
+
       - alert: BlixardGitopsFailing
         expr: max by (job, namespace, source) (blixard_gitops_failing and on (job, instance) blixard_raft_quorum == 1) == 1
         for: 15m

@@ -29,6 +29,7 @@ let
     ${lib.optionalString usesGeneratedToken "[ ! -e ${generatedToken} ] || ${appendFile generatedToken "glidefs.token"}"}
     ${appendSecret "lambdaAccessKey" "functions.lambda_access_key"}
     ${appendSecret "natsUrl" "functions.nats_url"}
+    ${appendSecret "otlpAuthorization" "logs.otlp_headers.authorization"}
     exec ${cfg.package}/bin/blixardd -c "$config" ${
       lib.optionalString (cfg.credentials.invitation != null) ''--join "$CREDENTIALS_DIRECTORY/invitation"''
     }
@@ -76,6 +77,7 @@ in
       glidefsToken = nullable runtimePath "File with the API token of an external GlideFS server, unless `services.glidefs` generated it.";
       lambdaAccessKey = nullable runtimePath "File with the access key ID of the Lambda endpoint.";
       natsUrl = nullable runtimePath "File with the NATS URL, which may contain a password.";
+      otlpAuthorization = nullable runtimePath "File with the `authorization` header for the OTLP receiver.";
     };
     firewall = {
       interface = firewallInterface;
@@ -129,6 +131,15 @@ in
         dns_servers = nullable (types.listOf types.str) "Resolvers for names outside the cluster.";
         deny = nullable (types.listOf types.str) "Further IPv4 ranges that guests must not reach.";
         trusted_proxies = nullable (types.listOf types.str) "Ranges whose X-Forwarded-* headers the ingress keeps.";
+      };
+      acme = {
+        directory = nullable types.str "HTTPS URL of an ACME directory. Setting it accepts that authority's terms of service.";
+        email = nullable types.str "Contact address of the node's ACME account.";
+        ca_file = nullable types.str "PEM certificates to trust for the directory, besides the system's.";
+      };
+      logs = {
+        otlp_endpoint = nullable types.str "Base URL of an OTLP/HTTP receiver for VM logs and the access log.";
+        otlp_headers = nullable (types.attrsOf types.str) "Headers of those requests. The Nix store is world-readable, so use `credentials.otlpAuthorization` for a token.";
       };
       tailscale = {
         tag = nullable types.str "ACL tag of the nodes.";

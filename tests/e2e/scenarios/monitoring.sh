@@ -42,7 +42,9 @@ eventually has_data 'sum(up) == 2 and sum(blixard_raft_leader) == 1'
 blixard doctor >/dev/null
 
 step 'a VM wakes and migrates'
-blixard vm create web --image base --memory 128
+# Only a VM on a named network has network series.
+blixard network create app
+blixard vm create web --image base --memory 128 --network app
 eventually guest web true
 blixard vm sleep web
 blixard vm start web
@@ -56,6 +58,11 @@ echo '{ event, context }: { statusCode = 200; body = "hello"; }' >hello.nix
 blixard fn deploy hello hello.nix
 blixard ingress create hello --function hello --listen 8080
 eventually prints hello curl -fsS -m 60 http://192.0.2.1:8080/
+
+step 'a route has a certificate'
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 90 -subj /CN=hello.test \
+    -addext subjectAltName=DNS:hello.test -keyout hello.key -out hello.crt 2>/dev/null
+blixard ingress create secure --function hello --host hello.test --tls-cert hello.crt --tls-key hello.key
 
 step 'GitOps applies a deployment'
 git init -q -b main repository
@@ -84,6 +91,9 @@ sum(blixard_vm_start_seconds_count{kind="wake"}) == 1
 sum(blixard_migration_downtime_seconds_count) == 1
 sum(blixard_function_invocations_total{function="hello"}) == 1
 sum(blixard_ingress_request_seconds_count{code="200"}) == 1
+sum(blixard_ingress_route_requests_total{route="hello",code="200"}) == 1
+count(blixard_ingress_certificate_valid{route="secure"} == 1) == 2
+blixard_vm_cpu_seconds_total{vm="web"} > 0
 sum(blixard_api_requests_total{code="401"}) == 1
 blixard_cache_warm_bytes > 0
 blixard_ceph_capacity_bytes > blixard_ceph_used_bytes
