@@ -331,6 +331,22 @@ impl VmSettings {
         )
     }
 
+    /// A `VOLUME` of the image that is on the root disk.
+    pub fn unmounted_volume(&self, image: &crate::image::Image) -> Option<String> {
+        let mounted = || {
+            self.mounts
+                .keys()
+                .chain(self.shares.iter().map(|it| &it.target))
+        };
+        // A disk may also be mounted below it, where the program keeps its data.
+        let overlaps = |a: &str, b: &str| {
+            std::path::Path::new(a).starts_with(b) || std::path::Path::new(b).starts_with(a)
+        };
+        image
+            .volumes()
+            .find(|path| !mounted().any(|it| overlaps(path, it)))
+    }
+
     /// The secrets of its variables and files.
     pub fn used_secrets(&self) -> impl Iterator<Item = &Name> {
         self.secrets.values().chain(self.secret_files.values())

@@ -216,7 +216,7 @@ fn parse_env(
     Ok((EnvFile(variables), ambiguous))
 }
 
-/// A quoted value ends at the first quote that only a comment follows. One after a backslash ends it only as a last resort.
+/// A quoted value ends at the first quote that only a comment follows. One that touches a `#` or a backslash is a last resort.
 fn unquote(value: &str) -> Option<&str> {
     let Some(quote @ ('"' | '\'')) = value.chars().next() else {
         return Some(value);
@@ -225,7 +225,10 @@ fn unquote(value: &str) -> Option<&str> {
         .match_indices(quote)
         .map(|it| value[1..].split_at(it.0));
     let ends = ends.filter(|it| it.1.len() == 1 || it.1[1..].trim_start().starts_with('#'));
-    ends.map(|it| it.0).min_by_key(|it| it.ends_with('\\'))
+    Some(
+        ends.min_by_key(|it| (it.1[1..].starts_with('#'), it.0.ends_with('\\')))?
+            .0,
+    )
 }
 
 /// `--env` wins over the files, and a later file over an earlier one.
@@ -359,8 +362,8 @@ mod tests {
             Ok(json!({"A": "1=2", "B": "x y", "C": "", "D": "p#$q", "HOME": "/h"}))
         );
         assert_eq!(
-            parse("A=\"x\" # the \"x\"\rB=2\rC=\"{\"a\": 1}\"\rD='c:\\'"),
-            Ok(json!({"A": "x", "B": "2", "C": "{\"a\": 1}", "D": "c:\\"}))
+            parse("A=\"x\" # the \"x\"\rB=2\rC=\"{\"a\":\"#f\"}\"\rD='c:\\'"),
+            Ok(json!({"A": "x", "B": "2", "C": "{\"a\":\"#f\"}", "D": "c:\\"}))
         );
         assert_eq!(
             parse_env("PORT=8080 # web port\nB=p#q\nC='a #b'", |_| None)

@@ -26,12 +26,31 @@ const FILE: &str = "deleted-file";
 
 /// The whole command tree.
 pub(crate) fn command() -> Command {
-    Arguments::command().mut_subcommands(|group| {
+    let root = Arguments::command();
+    let namespace = root
+        .get_arguments()
+        .find(|it| it.get_id() == "namespace")
+        .cloned()
+        .unwrap_or_default()
+        .short(None);
+    keep_own_short(root, &namespace).mut_subcommands(|group| {
         match (group.get_name(), KindInfo::find(group.get_name())) {
             ("delete", _) => with_file(group).mut_subcommands(with_deletion_flags),
             ("get", _) => with_selector(group),
             (_, Some(kind)) => with_verbs(group, Kind(kind)),
             _ => group,
+        }
+    })
+}
+
+/// `exec -n` is released with another meaning, so there the namespace has only its long flag.
+fn keep_own_short(command: Command, namespace: &Arg) -> Command {
+    command.mut_subcommands(|it| {
+        let has_own = it.get_arguments().any(|it| it.get_short() == Some('n'));
+        if has_own {
+            it.arg(namespace.clone())
+        } else {
+            keep_own_short(it, namespace)
         }
     })
 }
@@ -257,7 +276,10 @@ mod tests {
         for word in line.split(' ').take_while(|it| *it != "--") {
             let is_literal =
                 !word.is_empty() && word.chars().all(|it| it.is_ascii_lowercase() || it == '-');
-            if let Some(flag) = word.strip_prefix("--").filter(|_| is_literal) {
+            if let Some(flag) = word
+                .strip_prefix("--")
+                .filter(|it| is_literal && *it != "help")
+            {
                 let has = |it: &Arg| {
                     it.get_long() == Some(flag)
                         || it.get_all_aliases().is_some_and(|it| it.contains(&flag))

@@ -102,8 +102,8 @@ impl Manifest {
         }
     }
 
-    /// Gives each container VM the newest version of its image. The VMs of a file always get that.
-    pub fn follow_images(&mut self) {
+    /// Gives each container VM the newest version of its image.
+    fn follow_images(&mut self) {
         for item in self
             .items
             .iter_mut()

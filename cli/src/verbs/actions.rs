@@ -216,7 +216,16 @@ impl<'a> Shared<'a> {
             })?;
         }
         for (path, text) in self.all::<(String, String)>(SET) {
-            set(&mut spec, &in_spec(kind, path), text).map_err(Failure::unusable)?;
+            // A response has the image as the source of the first disk.
+            match spec
+                .pointer_mut("/template/disks/0")
+                .filter(|_| path == "template.image")
+            {
+                Some(root) => {
+                    root["from"] = format!("{}{text}", blixard_api::image::FROM_PREFIX).into();
+                }
+                None => set(&mut spec, &in_spec(kind, path), text).map_err(Failure::unusable)?,
+            }
         }
         if spec["name"] != name.as_str() {
             return Err(Failure::unusable(

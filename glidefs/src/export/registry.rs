@@ -3,6 +3,8 @@
 //! Each name has a lock (a "door") that serializes changes to the export it refers to. A change to a group takes the
 //! locks of all its members. Connecting to an export that is in use does not contact the store.
 
+mod refusals;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -13,7 +15,7 @@ use world::sync::{OwnedSemaphorePermit, Semaphore};
 use world::{Peer, World};
 
 use glidefs_nbd::device::{Access, ConnectError, Exports, Look, Resumed, Session};
-use glidefs_volume::{GUESTS_MAX, Members, RootView, Volume, VolumeName};
+use glidefs_volume::{GUESTS_MAX, Members, RootView, Volume};
 use world::race::race;
 
 use super::clients::Sharing;
@@ -30,6 +32,9 @@ use super::open::options::{OpenOptions, Purpose};
 use super::open::refusals::refused;
 use super::prefetch::warm_up;
 use super::{Export, Role};
+pub(crate) use refusals::check_name;
+pub(super) use refusals::left_running;
+use refusals::{anothers, regrouped, still_used};
 
 /// Attempts to open a volume whose group membership keeps changing.
 const GROUPS_MAX: u32 = 8;
@@ -743,62 +748,11 @@ fn is_sweep_due(calls: &Cell<usize>, len: usize) -> bool {
     calls.get() == 0
 }
 
-fn anothers(name: &str, peer: &Peer) -> ConnectError {
-    ConnectError::Refused(format!(
-        "export `{name}` belongs to a different VM than {peer}"
-    ))
-}
-
-pub(super) fn left_running(name: &str, peer: &Peer) -> ConnectError {
-    ConnectError::Refused(format!(
-        "export `{name}` was written by another client after {peer} disconnected; a guest still running in that process would corrupt the data. Stop the process and start it again"
-    ))
-}
-
 fn is_over<W: World>(export: &Export<W>) -> bool {
     match export.role() {
         // A prepared export is closed by the task that holds its pin.
         Role::ReadWrite | Role::Leaving | Role::Prepared => false,
         Role::Closed => true,
         Role::ReadOnly | Role::Damaged | Role::Fenced | Role::Vanished => !export.is_used(),
-    }
-}
-
-fn still_used<W: World>(export: &Rc<Export<W>>, what: &str) -> ConnectError {
-    let (name, fellows) = (export.name(), export.together());
-    let used = fellows.iter().filter(|it| it.clients.count() > 0);
-    let used: Vec<String> = used
-        .map(|it| match it.name() == name {
-            true => format!("{} connections still use it", it.clients.count()),
-            false => format!("{} still use `{}`", it.clients.count(), it.name()),
-        })
-        .collect();
-    let used = used.join(", and ");
-    ConnectError::Refused(format!(
-        "export `{name}` {what}, and {used}; close them first"
-    ))
-}
-
-fn regrouped(name: &str) -> ConnectError {
-    ConnectError::Unavailable(format!(
-        "the group membership of `{name}` keeps changing; try again"
-    ))
-}
-
-/// Validates a volume name (rule 16). `@` is reserved for snapshots.
-pub(crate) fn check_name(name: &str) -> Result<(), ConnectError> {
-    if name.contains('@') {
-        let text = format!(
-            "`{name}`: a snapshot name is only valid for connecting; use the volume name before the `@`"
-        );
-        return Err(ConnectError::Invalid(text));
-    }
-    if name.is_empty() {
-        let text = "an export name is required: there is no default export";
-        return Err(ConnectError::Invalid(text.to_owned()));
-    }
-    match VolumeName::parse(name) {
-        Ok(_name) => Ok(()),
-        Err(error) => Err(ConnectError::Invalid(error.to_string())),
     }
 }

@@ -25,8 +25,8 @@ pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), String> {
         let Some(old) = vm.spec.disks.iter().find(|it| it.name == new.name) else {
             continue;
         };
-        let is_same_image = new.name == spec.disks[0].name && state.renames_image(spec);
-        if new.from.is_some() && new.from != old.from && !is_same_image {
+
+        if new.from.is_some() && new.from != old.from {
             if let Some(Err(absent)) = new.image().map(|it| state.find_image(&it)) {
                 return Err(absent.to_string());
             }
@@ -45,6 +45,38 @@ pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), String> {
     Ok(())
 }
 
+/// Refuses secret files that the image would ignore, and a new image that would take a container's data with the old one.
+pub(crate) fn check_image(state: &State, definition: &VmDefinition) -> Result<(), String> {
+    let VmDefinition { spec, settings } = definition;
+    let images = state.resolve_images(spec);
+    let image = spec
+        .disks
+        .first()
+        .and_then(|it| state.image(images.get(&it.name)?));
+    // An image without parts stands for one that the same apply imports. A missing one has its own error.
+    let is_supported = match image {
+        Some(image) => image.parts.is_empty() || image.supports_secret_files(),
+        None => spec.disks.first().is_some_and(|it| it.image().is_some()),
+    };
+    if !settings.secret_files.is_empty() && !is_supported {
+        return Err("`secret_files` needs an OCI image or `base`, imported by this version; import the image again, or use `secrets`".to_owned());
+    }
+    let has_run = state
+        .vms
+        .get(&spec.name)
+        .is_some_and(|it| !it.made.is_empty());
+    match state
+        .replaced_image(spec)
+        .filter(|_| has_run)
+        .and_then(|it| settings.unmounted_volume(it.0))
+    {
+        Some(path) => Err(format!(
+            "the data of its VOLUME {path} is on the root disk, which a new image replaces; copy out what you need, and mount a disk there with --disk NAME:SIZE:{path}"
+        )),
+        None => Ok(()),
+    }
+}
+
 /// Refuses settings that the VM's image would ignore. Without its mounts, a workload would write to the root disk.
 pub(super) fn check_init(
     state: &State,
@@ -56,11 +88,7 @@ pub(super) fn check_init(
         .disks
         .first()
         .and_then(|it| state.image(images.get(&it.name)?));
-    // An image without parts stands for one that the same apply imports.
-    let is_supported = image.is_some_and(|it| it.parts.is_empty() || it.supports_secret_files());
-    if !settings.secret_files.is_empty() && !is_supported {
-        return Err("`secret_files` needs an OCI image or `base`, imported by this version; import the image again, or use `secrets`".to_owned());
-    }
+
     match image.filter(|it| it.command_line == "quiet" && settings.needs_current_init()) {
         Some(image) => Err(format!(
             "image `{image}` was built by an earlier version, which has no `mounts`, `args` or `restart`; import it again (for `base`: `blixard image import base builtin:base`), and create the VM from the new version"

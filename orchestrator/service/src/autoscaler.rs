@@ -137,8 +137,17 @@ fn load_of(
             .get(*vm)
             .is_some_and(|it| it.guest.deployment.as_ref() == Some(&spec.name))
     };
+    // Clients on a named network connect to the replicas directly. They are not counted, and could not start one.
+    let mut services = state.services.values().filter(|it| state.selects(it, spec));
+    let is_proxied = services.any(|it| {
+        it.listen.is_some()
+            || state
+                .ingresses
+                .values()
+                .any(|route| route.service.as_ref() == Some(&it.name))
+    });
     Load {
-        requests: own.map(|it| it.1).sum(),
+        requests: own.map(|it| it.1).sum::<u32>().max((!is_proxied).into()),
         cpus: total
             .cpu
             .keys()

@@ -16,11 +16,11 @@ metrics() { curl -fsS --unix-socket "$WORK/n$1/blixard.sock" http://localhost/me
 say() { guest "$1" "echo $2 >/dev/console"; }
 replicas() { blixard --json deployment show "$1" | jq -r '"\(.replicas) \(.vms | length)"'; }
 
-# import VERSION: the next version of the image `app`.
+# import VERSION OPTION...: the next version of the image `app`.
 import() {
     rm -rf layout
     echo "$1" >rootfs/etc/version
-    pack_image app.tar --config.user web --config.cmd httpd --config.cmd=-f --config.cmd=-h --config.cmd /etc
+    pack_image app.tar --config.user web --config.cmd httpd --config.cmd=-f --config.cmd=-h --config.cmd /etc "${@:2}"
     blixard image import app oci-archive:app.tar
 }
 
@@ -36,6 +36,8 @@ check_image() {
     refuses 'app' blixard secret delete key
     blixard vm exec app -u 0 -- sh -c 'echo kept >/tmp/data/file; echo old >/root-file'
     blixard vm snapshot create app before
+    blixard backup create nightly
+    blixard backup run nightly
     import 2
 
     step 'only a request for the image replaces the root disk'
@@ -54,11 +56,23 @@ check_image() {
     blixard vm fork app app-old --snapshot before
     prints '1 old' guest app-old 'echo $(cat /etc/version /root-file)'
     blixard vm delete app-old --purge
+    json_matches 'length == 2' blixard --json vm snapshot list app
+    blixard backup restore app --as app-old
+    eventually prints '1 old' guest app-old 'echo $(cat /etc/version /root-file)'
+    blixard vm delete app-old --purge
     blixard vm stop app
-    blixard vm snapshot restore app before --yes
+    blixard vm snapshot restore app before
     eventually prints '1 old' guest app 'echo $(cat /etc/version /root-file)'
     blixard trash restore app --as app-root
     blixard volume show app-root >/dev/null
+    blixard vm stop app
+
+    step 'the data of a VOLUME without a disk is not replaced'
+    import 3 --config.volume /tmp/cache
+    blixard vm create cache --image app --memory 128
+    import 4 --config.volume /tmp/cache
+    refuses 'VOLUME /tmp/cache' blixard vm update cache --image app --restart
+    blixard vm delete cache --purge
 }
 
 check_live_changes() {
@@ -151,6 +165,11 @@ END
     get 0
     eventually prints '0 0' replicas web
     has goodbye blixard deployment logs web
+    step 'a bad update rolls back although no replica runs'
+    blixard deployment update web --set 'template.command=["false"]'
+    refuses 'crash loop' blixard deployment status web
+    blixard apply -f web.toml --no-wait
+    eventually prints '0 0' replicas web
     step 'a request starts a replica, also while the last one stops'
     get 0
     eventually prints '0 1' replicas web

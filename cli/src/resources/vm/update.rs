@@ -1,7 +1,7 @@
 //! `blixard vm update`.
 
 use blixard_api::apply::ApplyRequest;
-use blixard_api::image::FROM_PREFIX;
+use blixard_api::image::{BUILT_IN, FROM_PREFIX, Image};
 use blixard_api::model::Name;
 use blixard_manifest::Manifest;
 use clap::Args;
@@ -58,6 +58,10 @@ impl Update {
         let mut given = self.settings.table(&vm.name)?;
         if let Some(Value::String(image)) = given.as_object_mut().and_then(|it| it.remove("image"))
         {
+            if !self.dry_run {
+                self.settings.import_image(context).await?;
+            }
+            let image = Box::pin(with_version(context, image)).await;
             let root = vm.spec.disks.first().map_or(&vm.name, |it| &it.name);
             merge(
                 &mut table,
@@ -67,16 +71,24 @@ impl Update {
         merge(&mut table, &given);
         let mut options = ApplyRequest::default();
         (options.dry_run, options.restart) = (self.dry_run, self.restart);
-        let mut manifest = Manifest::of_vm(self.settings.definition(table)?);
-        if self.settings.image.is_some() {
-            manifest.follow_images();
-        }
-        if !self.dry_run {
-            self.settings.import_image(context).await?;
-        }
+        let manifest = Manifest::of_vm(self.settings.definition(table)?);
         Box::pin(apply::reconcile(context, manifest, options, self.wait))
             .await
             .map(drop)
+    }
+}
+
+/// Without a version, the cluster would keep the one that a container VM has.
+async fn with_version(context: &Context, image: String) -> String {
+    // Ignore errors: the update itself reports a missing image.
+    match context
+        .ask::<Image>(hyper::Method::GET, &format!("/v1/images/{image}"), None)
+        .await
+    {
+        Ok(newest) if newest.has_blixard_init() && !BUILT_IN.contains(&&*image) => {
+            newest.to_string()
+        }
+        _ => image,
     }
 }
 

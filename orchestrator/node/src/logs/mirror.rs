@@ -202,7 +202,23 @@ fn plan(journals: &Journals, table: &mut Table) -> io::Result<Vec<Write>> {
 }
 
 /// Queries what a lost or removed node has published. The fork leaves that node the owner of its volume.
+///
+/// A caller that gives up leaves the queue. A read that has begun continues, so that its fork is purged.
 pub async fn read(
+    cluster: &Cluster,
+    disks: &GlideFs,
+    node: NodeId,
+    selection: Selection,
+) -> Result<Log> {
+    let (turn, cluster, disks) = (READING.acquire().await, cluster.clone(), disks.clone());
+    let read = tokio::spawn(async move {
+        let _turn = turn;
+        Box::pin(read_fork(&cluster, &disks, node, selection)).await
+    });
+    read.await?
+}
+
+async fn read_fork(
     cluster: &Cluster,
     disks: &GlideFs,
     node: NodeId,
@@ -214,7 +230,7 @@ pub async fn read(
     let Some((name, fork)) = names else {
         return Ok(Log::default());
     };
-    let _turn = READING.acquire().await;
+
     if disks.find(&name).await?.is_none() {
         return Ok(Log::default());
     }

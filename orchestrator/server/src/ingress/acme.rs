@@ -24,7 +24,7 @@ use orchestrator_service::{Node, certified_key};
 use orchestrator_state::{CertificateChange, Change, State};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::sign::CertifiedKey;
-use tokio::sync::OnceCell;
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 pub(super) const ALPN: &[u8] = b"acme-tls/1";
@@ -41,7 +41,8 @@ type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 struct Issuer<'a> {
     node: &'a Node,
     config: &'a AcmeConfig,
-    account: OnceCell<Account>,
+    /// Logins take turns, so that two orders of a namespace do not each create an account.
+    login: Semaphore,
 }
 
 /// Never returns.
@@ -56,7 +57,7 @@ pub async fn run(node: &Node) {
         let issuer = Issuer {
             node,
             config,
-            account: OnceCell::new(),
+            login: Semaphore::new(1),
         };
         let is_steward = node.cluster.is_steward();
         let due = node
@@ -139,10 +140,7 @@ impl Issuer<'_> {
     }
 
     async fn obtain(&self, id: &str, revision: u64, host: &str) -> Result<Tls> {
-        let account = self
-            .account
-            .get_or_try_init(|| Box::pin(self.log_in()))
-            .await?;
+        let account = Box::pin(self.log_in(id.split('/').next().unwrap_or_default())).await?;
         let mut order = account
             .new_order(&NewOrder::new(&[Identifier::Dns(host.to_owned())]))
             .await?;
@@ -192,14 +190,17 @@ impl Issuer<'_> {
         Ok(tls)
     }
 
-    /// Each node keeps its own account for each directory. One that the authority no longer knows is created again.
-    async fn log_in(&self) -> Result<Account> {
-        let digest = blake3::hash(self.config.directory.as_bytes()).to_hex();
+    /// Each node keeps an account for each directory and namespace, because an authority reuses an account's validations.
+    /// One that the authority no longer knows is created again.
+    async fn log_in(&self, namespace: &str) -> Result<Account> {
+        let _turn = self.login.acquire().await;
+        let digest =
+            blake3::hash(format!("{namespace} {}", self.config.directory).as_bytes()).to_hex();
         let path = self
             .node
             .config
             .data_dir
-            .join(format!("acme-{}.json", &digest[..8]));
+            .join(format!("acme-{}.json", &digest[..32]));
         let contact = Vec::from_iter(self.config.email.iter().map(|it| format!("mailto:{it}")));
         let contact = Vec::from_iter(contact.iter().map(String::as_str));
         if let Some(saved) = std::fs::read(&path)

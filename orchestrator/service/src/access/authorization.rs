@@ -111,8 +111,11 @@ impl Caller {
 
     /// The key of an existing resource. Another namespace's looks like one that does not exist.
     pub fn locate(&self, state: &State, kind: Kind, name: &Name) -> Result<Name> {
-        if self.is_peer || !kind.info().is_namespaced {
+        if self.is_peer {
             return Ok(name.clone());
+        }
+        if !kind.info().is_namespaced {
+            return Ok(state.key_for(self.namespace.as_ref(), kind, name, now_ms()));
         }
         let named = name.qualifier().and_then(|it| it.parse().ok());
         let key = match named.as_ref().or(self.namespace.as_ref()) {

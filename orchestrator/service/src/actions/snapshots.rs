@@ -65,14 +65,24 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             .map(drop)
     }
 
-    /// Older versions recorded no disks with a snapshot, so this does it before they change. It must not block the change.
-    pub(crate) async fn record_older_snapshots(&self, next: &VmSpec) {
+    /// Older versions recorded no disks with a snapshot, so this does it before they change. A failure blocks only the
+    /// replacement of a root disk, whose unrecorded snapshots would be purged with it.
+    pub(crate) async fn record_older_snapshots(&self, next: &VmSpec) -> Result<()> {
+        let is_replaced = self.cluster.known().look(|state| {
+            state.replaced_image(next).is_some()
+                && state
+                    .vms
+                    .get(&next.name)
+                    .is_some_and(|it| it.made.contains(&next.disks[0].name))
+        });
         let is_changed = |vm: &&Vm| {
-            vm.spec
-                .disks
-                .iter()
-                .map(|it| &it.name)
-                .ne(next.disks.iter().map(|it| &it.name))
+            is_replaced
+                || vm
+                    .spec
+                    .disks
+                    .iter()
+                    .map(|it| &it.name)
+                    .ne(next.disks.iter().map(|it| &it.name))
         };
         let Some(vm) = &self.cluster.known().look(|state| {
             state
@@ -81,7 +91,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
                 .filter(is_changed)
                 .map(|vm| vm.with_disks(|it| vm.has_disk(it)))
         }) else {
-            return;
+            return Ok(());
         };
         let record = async {
             for Snapshot { name, .. } in self
@@ -99,7 +109,13 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             }
             Result::<()>::Ok(())
         };
-        tokio::time::timeout(RECORD_WAIT_MAX, record).await.ok();
+        match tokio::time::timeout(RECORD_WAIT_MAX, record).await {
+            _ if !is_replaced => Ok(()),
+            Ok(recorded) => recorded,
+            Err(_late) => Err(ApiError::unavailable(
+                "cannot list the VM's snapshots in time, so its image was not changed; try again",
+            )),
+        }
     }
 
     /// The recorded snapshots, and any others that all of the VM's disks have. Oldest first.

@@ -50,6 +50,10 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
 
     pub async fn create_vm(&self, vm: VmDefinition, options: &Options) -> Result<Done> {
         self.check_spec(&vm).await?;
+        self.cluster
+            .known()
+            .look(|state| admission::check_image(state, &vm))
+            .map_err(ApiError::conflict)?;
         self.propose(VmChange::define(vm, Define::Create), options)
             .await
     }
@@ -162,9 +166,11 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
             )));
         }
         self.check_spec(vm).await?;
-        self.record_older_snapshots(spec).await;
-        self.admit(options, |state| admission::check_change(state, spec))
-            .await
+        self.record_older_snapshots(spec).await?;
+        self.admit(options, |state| {
+            admission::check_change(state, spec).and(admission::check_image(state, vm))
+        })
+        .await
     }
 
     /// Refuses a spec that could not work, whatever the cluster's state.
@@ -210,11 +216,16 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
                 bind().map_err(|error| ApiError::conflict(format!("cannot listen on UDP port {port} for VM `{}`: {error}; free the port or choose another", spec.name)))?;
             }
         }
-        self.check_ports_free(
-            spec.ports.iter().map(|it| it.listen).collect(),
-            &format!("VM `{}`", spec.name),
-        )
-        .await
+        let user = format!("VM `{}`", spec.name);
+        for port in spec.ports.iter().map(|it| it.listen) {
+            let address = settings
+                .listen_on
+                .get(&port.to_string())
+                .unwrap_or(&self.ports_on);
+            self.check_ports_free_on(*address, vec![port], &user)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Fails if another program on this node holds one of the ports.
@@ -223,7 +234,15 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
         ports: Vec<std::num::NonZeroU16>,
         user: &str,
     ) -> Result<()> {
-        let address = self.ports_on;
+        self.check_ports_free_on(self.ports_on, ports, user).await
+    }
+
+    async fn check_ports_free_on(
+        &self,
+        address: std::net::IpAddr,
+        ports: Vec<std::num::NonZeroU16>,
+        user: &str,
+    ) -> Result<()> {
         let deadline = Instant::now() + PORT_RELEASE_WAIT_MAX;
         for port in ports {
             while self

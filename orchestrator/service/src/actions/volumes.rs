@@ -168,7 +168,7 @@ impl Node {
             }
         };
         let next = Box::new(with_volume(&vm, &volume, disk, &update)?);
-        self.record_older_snapshots(&next.spec).await;
+        self.record_older_snapshots(&next.spec).await?;
         match (
             vm.definition() != *next && (vm.placement.is_some() || vm.memory.is_some()),
             update.restart,

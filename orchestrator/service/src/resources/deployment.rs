@@ -51,6 +51,12 @@ impl Rules for kinds::Deployment {
         super::vm::keep_line_ends(old.as_deref(), &mut spec.template);
     }
 
+    fn validate(state: &State, spec: &Self::Spec) -> Result<()> {
+        let replica = blixard_api::deployment::replica(&spec.template, "000000")
+            .map_err(crate::ApiError::invalid)?;
+        crate::admission::check_image(state, &replica).map_err(crate::ApiError::conflict)
+    }
+
     fn footprint(state: &State, spec: &Self::Spec) -> Footprint {
         // A replica's disks are always new, so they are checked under names that no volume can have.
         let mut replica = (*spec.template).clone();

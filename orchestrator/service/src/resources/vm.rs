@@ -100,11 +100,20 @@ impl Rules for kinds::Vm {
                 "`autoscale` is for a deployment; write [[deployment]], with this VM as its template",
             ));
         }
-        admission::check_change(state, &spec.spec).map_err(ApiError::conflict)
+        admission::check_change(state, &spec.spec)
+            .and(admission::check_image(state, spec))
+            .map_err(ApiError::conflict)
     }
 
     fn confine(state: &State, spec: &Self::Spec) -> Result<()> {
         let old = state.vms.get(&spec.spec.name);
+        if spec.settings.listen_on.iter().any(|(port, address)| {
+            old.and_then(|it| it.guest.settings.listen_on.get(port)) != Some(address)
+        }) {
+            return Err(ApiError::forbidden(
+                "the nodes' own services use their loopback addresses, so only a token for the whole cluster can set `listen_on`",
+            ));
+        }
         let lists = [
             (&spec.spec.ports, old.map(|it| &it.spec.ports)),
             (

@@ -95,20 +95,18 @@ impl Node {
         if selection.query.live {
             return Ok(Log::default());
         }
-        // In a task of its own, so that the fork is purged even after the timeout.
-        let (this, selection) = (self.clone(), selection.clone());
-        let read = tokio::spawn(async move {
-            let read = Box::pin(mirror::read(&this.cluster, &this.disks, node, selection)).await;
-            read.inspect_err(
+        let read = Box::pin(mirror::read(
+            &self.cluster,
+            &self.disks,
+            node,
+            selection.clone(),
+        ));
+        let log = timeout(STORE_WAIT_MAX, read).await.ok().and_then(|it| {
+            it.inspect_err(
                 |error| tracing::warn!(%node, %error, "cannot read a node's logs from the store"),
             )
             .ok()
         });
-        let log = timeout(STORE_WAIT_MAX, read)
-            .await
-            .ok()
-            .and_then(Result::ok)
-            .flatten();
         log.ok_or("it does not respond, and its copy in the store cannot be read")
     }
 }

@@ -220,7 +220,13 @@ impl State {
             Some((
                 name,
                 all.values().find(|it| {
-                    it.disks.first().is_some_and(|it| *it.export == *root)
+                    // A backup from before an image change has an earlier root disk.
+                    let is_earlier = it.name == vm.spec.name
+                        && vm.guest.created_ms != 0
+                        && it.at_ms > vm.guest.created_ms
+                        && it.namespace.as_ref().map(Name::as_str)
+                            == Some(self.namespace_of(Kind::Vm, &vm.spec.name));
+                    (is_earlier || it.disks.first().is_some_and(|it| *it.export == *root))
                         && it.vm_disks().is_some()
                 })?,
             ))

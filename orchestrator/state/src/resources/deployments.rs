@@ -173,13 +173,10 @@ impl State {
         });
         let why = crash
             .as_deref()
+            .map(|it| it.trim_end_matches(": "))
             .or(vm.why.as_deref())
             .unwrap_or("it stopped or is unhealthy");
-        format!(
-            "replica `{}` failed: {}",
-            vm.spec.name,
-            why.trim_end_matches(": ")
-        )
+        format!("replica `{}` failed: {}", vm.spec.name, why)
     }
 
     /// Whether a replica that is being removed has a guest, and time left to shut it down.
@@ -334,7 +331,12 @@ impl State {
         if it.deleting.is_some() {
             return it.members.is_empty().then_some(RolloutStep::Forget);
         }
-        let (wanted, serving) = (it.spec.replicas as usize, Vec::from_iter(self.serving(it)));
+        // An update of a deployment that has scaled to zero needs one replica, to learn whether it works.
+        let trial = u32::from(it.is_updating() && it.spec.autoscale().is_some());
+        let (wanted, serving) = (
+            it.spec.replicas.max(trial) as usize,
+            Vec::from_iter(self.serving(it)),
+        );
         let is_current = |(vm, member): &&(&Vm, &Member)| {
             member.revision == it.active.number
                 && !self.is_stranded(vm)

@@ -246,7 +246,9 @@ impl<'a> Costs<'a> {
         let stored = |mb| [0, 0, 0, 0, if state.schema >= 11 { mb } else { 0 }];
         match demand {
             Demand::Vm(spec) => self.add_vm(state, spec, |disk| {
-                match state.schema >= 11 && state.is_made(&spec.name, &disk.name) {
+                let is_replaced =
+                    disk.name == spec.disks[0].name && state.replaced_image(spec).is_some();
+                match state.schema >= 11 && state.is_made(&spec.name, &disk.name) && !is_replaced {
                     true => disk.size_gb,
                     false => state.new_disk_gb(disk),
                 }

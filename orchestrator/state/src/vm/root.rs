@@ -31,17 +31,10 @@ impl State {
             .filter(|it| it.0.id != it.1.id)
     }
 
-    /// Whether the spec only gives another name to the image that its VM's root disk comes from.
-    pub fn renames_image(&self, spec: &VmSpec) -> bool {
-        let find = || {
-            let current = self.container_image(self.vms.get(&spec.name)?)?;
-            Some(current.id == self.find_image(&spec.disks.first()?.image()?).ok()?.id)
-        };
-        find().unwrap_or(false)
-    }
-
-    /// An image without a version means the version that a container VM has. With `follows`, it means the newest, except for
-    /// a built-in image: a VM of `base` keeps its programs on the root disk.
+    /// Keeps the `from` of a container VM's root disk if the definition names the same image, or gives no version.
+    ///
+    /// With `follows`, no version means the newest, unless the root disk may hold data: that of a built-in image, of an
+    /// image with a `VOLUME` that has no disk, and of a VM from before schema 12, when an apply never replaced it.
     pub fn pin_image(&self, definition: &mut VmDefinition, follows: bool) {
         let Some(vm) = self.vms.get(&definition.spec.name) else {
             return;
@@ -55,18 +48,21 @@ impl State {
         };
         let Some(wanted) = root
             .image()
-            .filter(|it| it.version.is_none() && it.name == current.name && root.name == old.name)
+            .filter(|it| it.name == current.name && root.name == old.name)
         else {
             return;
         };
-        let is_container = current.command_line.starts_with(COMMAND_LINE)
-            && !BUILT_IN.contains(&current.name.as_str());
-        root.from = match self.find_image(&wanted) {
-            Ok(newest) if follows && is_container && newest.version > current.version => {
-                Some(format!("{FROM_PREFIX}{newest}"))
+        let is_disposable = current.command_line.starts_with(COMMAND_LINE)
+            && !BUILT_IN.contains(&current.name.as_str())
+            && vm.guest.settings.unmounted_volume(current).is_none()
+            && vm.guest.created_ms != 0;
+        match (wanted.version, self.find_image(&wanted)) {
+            (Some(version), _) if version != current.version => {}
+            (None, Ok(newest)) if follows && is_disposable && newest.version > current.version => {
+                root.from = Some(format!("{FROM_PREFIX}{newest}"));
             }
-            _ => old.from.clone(),
-        };
+            _ => root.from.clone_from(&old.from),
+        }
     }
 
     /// The VM must be on no node.

@@ -386,7 +386,7 @@ fn the_dashboard_works_in_chromium() -> Result<()> {
 }
 
 #[tier(standard)]
-#[requires(cluster, "prometheus", "promtool", "ceph-osd", "git", "nix")]
+#[requires(cluster, "prometheus", "promtool", "ceph-osd", "git", "nix", "openssl")]
 #[test]
 fn prometheus_scrapes_the_nodes_and_alerts() -> Result<()> {
     run("monitoring", &[])

@@ -175,7 +175,10 @@ fn a_fence_on_the_owner_keeps_every_acknowledged_write_and_ends_the_device() {
             let (acknowledged, fenced) = join(writer, fence(&a, epoch)).await;
             fenced.unwrap();
             drop(device);
-            assert!(resume(&restart(&sim, a).await, &mut token).await.is_none());
+            let a = restart(&sim, a).await;
+            assert!(resume(&a, &mut token).await.is_none());
+            // The refused device has opened the volume, so the next writer fences that epoch, as the CSI driver does.
+            fence(&b, b.get("vm").await.epoch).await.unwrap();
             let next = b.connect("vm").await.unwrap();
             assert_eq!(
                 (next.access(), stamp(&next, 3).await),
