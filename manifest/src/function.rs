@@ -168,7 +168,7 @@ impl Package {
                     })
                     .await
                 }
-                None => Ok(()),
+                None => Ok(node.flush().await?),
             }
         };
         tokio::select! {

@@ -31,7 +31,7 @@ pub(crate) async fn talk(line: TokioIo<Upgraded>, name: &Name) -> Ended {
         while let Some(Ok(piece)) = typed.recv().await {
             let end = piece.iter().position(|it| raw.is_some() && *it == LEAVE);
             let sent = &piece[..end.unwrap_or(piece.len())];
-            if to.write_all(sent).await.is_err() || end.is_some() {
+            if to.write_all(sent).await.is_err() || to.flush().await.is_err() || end.is_some() {
                 return;
             }
         }

@@ -216,11 +216,13 @@ check_namespaces() {
 
 check_logs() {
     blixard vm create noisy --image base --memory 128 -- sh -c 'echo order 41; exec sleep 9999'
+    eventually has 'order 41' blixard vm logs noisy
     blixard vm migrate noisy --to "$([[ $(field noisy node) == n2 ]] && echo n1 || echo n2)"
     eventually say noisy 'order 42'
     blixard vm sleep noisy
     blixard vm start noisy
     [[ $(field noisy node) == n3 ]] || blixard vm migrate noisy --to n3
+    eventually prints 2 sh -c 'blixard vm logs noisy | grep -c "order 41"'
     timeout 60 blixard vm logs noisy --tail 0 -f >followed &
     sleep 2
     eventually say noisy 'order 43'

@@ -262,7 +262,7 @@ check_failover() {
     start_server 2
     node 2 'sync /pods/moved/file; dd if=/pods/moved/file of=/dev/null iflag=direct'
     stage 1 moved "$EXT4"
-    refuses 'I/O error' node 2 'echo stale >/pods/moved/file; sync /pods/moved/file'
+    refuses 'Input/output error' node 2 'echo stale >/pods/moved/file; sync /pods/moved/file'
     refuses 'stop the workloads' publish 2 moved "$EXT4"
     leave 2 moved
     unstage 1 moved

@@ -99,7 +99,7 @@ blixard ingress create nowhere --host nowhere.example.com --listen 8443 --servic
 sed -i s/14000/15000/ n1.toml n2.toml
 for node in 1 2; do
     kill_daemon "$node"
-    start_node "$node"
+    eventually start_node "$node"
 done
 eventually prints 'visit 3' curl -fsS --cacert root-15000.crt --resolve shop.example.com:443:192.0.2.2 https://shop.example.com
 eventually differs "$(served 1)" served 2
@@ -108,6 +108,8 @@ json_matches 'any(.[]; .check == "certificates" and (.advice | test("nowhere.*AC
 step 'the end of the guide'
 blixard ingress delete nowhere
 (cd shop && bash -eo pipefail <(tail -n 3 ../guide.sh))
-for kind in vm deployment service ingress network; do prints '[]' blixard --json "$kind" list; done
+# The build's template stays with its image.
+json_matches 'all(.name | startswith("t-"))' blixard --json vm list
+for kind in deployment service ingress network; do prints '[]' blixard --json "$kind" list; done
 blixard volume show db-data >/dev/null
 step passed
