@@ -245,7 +245,7 @@ fn contexts_are_listed_by_name_and_by_namespace() {
         (&["base:allocation"], true),
         (&["x:y", "base:allocation", "base:"], true),
         (&["base:other"], false),
-        (&["qemu:dirty-bitmap:a"], false),
+        (&["qemu:allocation-depth"], false),
         (&["nonsense", ""], false),
     ] {
         let data = queries("disk", asked);
@@ -253,6 +253,15 @@ fn contexts_are_listed_by_name_and_by_namespace() {
         let expected = [context.clone(), ack.clone()];
         assert_eq!(got, expected[usize::from(!is_there)..], "{asked:?}");
     }
+    let data = queries("disk", &["qemu:dirty-bitmap:a"]);
+    let got = replies(structured().option(option::LIST_META_CONTEXT, Some(&data)));
+    assert_eq!(
+        got,
+        [
+            (reply::META_CONTEXT, b"\0\0\0\0qemu:dirty-bitmap:a".to_vec()),
+            ack
+        ]
+    );
 }
 
 #[test]

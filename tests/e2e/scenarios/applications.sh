@@ -25,6 +25,7 @@ import() {
 }
 
 check_image() {
+    # shellcheck disable=SC2119 # BusyBox is enough.
     add_programs
     import 1
     printf '\0\377key\n' >binary

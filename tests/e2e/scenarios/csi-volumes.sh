@@ -60,6 +60,7 @@ start_nodes() {
     for number in $(seq "$1"); do server_config "192.0.2.$number" /var/lib/glidefs >"files/opt/n$number.toml"; done
     echo 'socat TCP-LISTEN:7000,fork,backlog=64 UNIX-CONNECT:/run/csi.sock 2>/dev/null' >files/opt/socket.start
     for number in $(seq "$1"); do boot "$number"; done
+    # shellcheck disable=SC2119 # It needs no further configuration.
     start_controller
     for number in $(seq "$1"); do start "$number"; done
 }

@@ -336,6 +336,7 @@ check_interruptions() {
 check_many() {
     local count=${VOLUMES:-120} number
     export -f csi controller plugin create attach stage unstage
+    # shellcheck disable=SC2090 # The value is JSON.
     export WORK MIB BLOCK
     each() { seq "$count" | xargs -P 16 -I{} bash -ec "$1" >/dev/null; }
     each 'create many{} 1 "$BLOCK"; attach 1 many{} "$BLOCK"; stage 1 many{} "$BLOCK"'
