@@ -175,9 +175,16 @@ fn a_fence_on_the_owner_keeps_every_acknowledged_write_and_ends_the_device() {
             let (acknowledged, fenced) = join(writer, fence(&a, epoch)).await;
             fenced.unwrap();
             drop(device);
+            assert!(resume(&a, &mut token).await.is_none());
+            assert_eq!(
+                b.get("vm").await.epoch,
+                epoch,
+                "a stale device took the volume back"
+            );
             let a = restart(&sim, a).await;
             assert!(resume(&a, &mut token).await.is_none());
-            // The refused device has opened the volume, so the next writer fences that epoch, as the CSI driver does.
+            // A server that crashes right after a release may open the volume again, so the next writer fences it.
+            sim.sleep(Duration::from_secs(5)).await;
             fence(&b, b.get("vm").await.epoch).await.unwrap();
             let next = b.connect("vm").await.unwrap();
             assert_eq!(
