@@ -208,7 +208,7 @@ impl Cluster {
         let led = wait.metrics(|it| it.current_leader.is_some(), "a leader");
         led.await.map_err(|_late| OpenError::NoLeader)?;
         if let Err(error) = self.current().await {
-            tracing::debug!(%error, "the leader has no quorum yet");
+            tracing::info!(%error, "a leader is known, but cannot serve this node yet");
             return Err(OpenError::NoLeader);
         }
         Ok(())

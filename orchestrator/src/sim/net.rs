@@ -1,4 +1,4 @@
-//! The simulated network between nodes. It adds latency, and holds back data during a partition.
+//! The simulated network between nodes. It adds latency, can limit a node's bandwidth, and holds back data during a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,11 +14,14 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 const LATENCY: Duration = Duration::from_millis(1);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// Timeout for connecting across a partition.
 const DIAL_WAIT_MAX: Duration = Duration::from_secs(3);
+/// The transfer time on a throttled link: 1 MB/s.
+const THROTTLED_BYTE_TIME: Duration = Duration::from_micros(1);
 const PIPE_BYTES: usize = 64 << 10;
 
 /// The simulated network. Clones share its state.
@@ -32,6 +35,8 @@ struct Links {
     /// One side of the partition. Nodes reach only those on their own side.
     cut: BTreeSet<NodeId>,
     known: BTreeSet<NodeId>,
+    /// When each throttled node's link is next idle. All connections of the node share that link.
+    throttled: BTreeMap<NodeId, Instant>,
 }
 
 impl Net {
@@ -49,6 +54,20 @@ impl Net {
 
     pub(super) fn cut(&self, nodes: &[NodeId]) {
         self.lock().cut = nodes.iter().copied().collect();
+    }
+
+    pub(super) fn throttle(&self, node: NodeId) {
+        self.lock().throttled.insert(node, Instant::now());
+    }
+
+    /// Queues bytes on the link of a throttled end, and returns when they will have passed it.
+    fn enqueue(&self, (one, other): (NodeId, NodeId), bytes: usize) -> Option<Instant> {
+        let mut links = self.lock();
+        let mut throttled = links.throttled.iter_mut();
+        let (_, idle) = throttled.find(|(node, _)| [one, other].contains(node))?;
+        let time = THROTTLED_BYTE_TIME * u32::try_from(bytes).expect("at most one pipe");
+        *idle = Instant::now().max(*idle) + time;
+        Some(*idle)
     }
 
     pub(super) fn is_cut_off(&self, node: NodeId) -> bool {
@@ -152,6 +171,9 @@ impl Wire {
     async fn carry(&self, mut from: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>) {
         let mut bytes = vec![0; PIPE_BYTES];
         while let Ok(count @ 1..) = from.read(&mut bytes).await {
+            if let Some(passed) = self.net.enqueue(self.ends, count) {
+                tokio::time::sleep_until(passed).await;
+            }
             pass(&self.net, self.ends).await;
             if to.write_all(&bytes[..count]).await.is_err() {
                 return;

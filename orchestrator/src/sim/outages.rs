@@ -1,5 +1,8 @@
 //! Scripted control-plane outages, and what they may do to running VMs (protocol rule 33).
 
+use futures_util::future::join_all;
+use orchestrator_cluster::raft::AskError;
+
 use super::*;
 
 pub(super) const ALL: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -79,6 +82,30 @@ fn a_rolling_restart_pauses_no_vm_even_without_the_store() {
             play.wait(5, &[]).await;
         }
         assert_eq!((instances(play), pauses(play)), (before, 0));
+    });
+}
+
+/// Raft waits one heartbeat interval for an append. Here, neither the backlog nor its largest entry arrives in that time.
+#[test]
+fn a_follower_catches_up_over_a_slow_link() {
+    check(async |play| {
+        let follower = NodeId(3);
+        play.stop(follower, 300).await;
+        let leader = play.nodes[&NodeId(1)].cluster.clone().expect("it runs");
+        let mut spec = register(0);
+        spec.command_line = "x".repeat(2000);
+        // The state refuses the duplicate, but the log keeps it. Concurrent commands share an entry.
+        for concurrent in std::iter::repeat_n(5, 100).chain([100, 1]) {
+            let commands = std::iter::repeat_n(Command::Create { spec: spec.clone() }, concurrent);
+            let outcomes = join_all(commands.map(|it| leader.ask(None, it))).await;
+            let is_refused = |it| matches!(it, Err(AskError::Refused(_)));
+            assert!(outcomes.into_iter().all(is_refused));
+        }
+        play.net.throttle(follower);
+        play.start(follower).await;
+        play.wait(30, &[]).await;
+        let cluster = play.nodes[&follower].cluster.as_ref().expect("it runs");
+        cluster.current().await.expect("the follower has caught up");
     });
 }
 

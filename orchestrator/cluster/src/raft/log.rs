@@ -45,7 +45,7 @@ const JOURNAL: &str = "journal";
 /// Timeout for a snapshot to become durable. Raft must not wait forever if the writing task has died.
 const COVER_WAIT_MAX: Duration = Duration::from_secs(120);
 /// Size limit for the entries of one replication message.
-const MESSAGE_BYTES_MAX: usize = 1 << 20;
+const MESSAGE_BYTES_MAX: usize = 128 << 10;
 
 type Stored<T> = Result<T, StorageError<NodeId>>;
 

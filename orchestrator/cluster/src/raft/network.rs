@@ -1,7 +1,8 @@
 //! Raft transport: RPCs over pooled connections, which are reopened when they break.
 //!
 //! Raft times out after one heartbeat interval and retries. The request continues in the background, because a response
-//! delayed by a slow disk or busy CPU still proves that the peer is alive.
+//! delayed by a slow disk or busy CPU still proves that the peer is alive. It also shows which entries the peer has, so
+//! that the retry can leave them out. Otherwise, an append that always takes longer than that interval would never succeed.
 
 #![expect(
     clippy::disallowed_types,
@@ -25,7 +26,7 @@ use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{BasicNode, RaftMetrics, Snapshot, Vote};
+use openraft::{BasicNode, LogId, RaftMetrics, Snapshot, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, watch};
@@ -127,6 +128,7 @@ impl RaftNetworkFactory<Types> for Peers {
             node: target,
             address: node.addr.clone(),
             other: Arc::clone(other),
+            delivered: watch::Sender::default(),
         }
     }
 }
@@ -187,19 +189,22 @@ pub struct Member {
     node: NodeId,
     address: String,
     other: Arc<Other>,
+    /// The last entry of the latest append that the peer accepted, even if Raft had stopped waiting.
+    delivered: watch::Sender<Option<LogId<NodeId>>>,
 }
 
 impl Member {
-    /// Sends an RPC and decodes the response.
+    /// Sends an RPC and decodes the response. `last` is the last entry of an append.
     async fn say<T: DeserializeOwned>(
         &self,
         what: &str,
         body: Vec<u8>,
+        last: Option<LogId<NodeId>>,
         wait_max: Duration,
     ) -> Said<T> {
         let asked = self
             .clone()
-            .exchange(format!("/raft/{what}"), body, wait_max);
+            .exchange(format!("/raft/{what}"), body, last, wait_max);
         let said = match tokio::time::timeout(wait_max, asked).await {
             Ok(Ok(said)) => said,
             Ok(Err(error)) => return Err(Unreachable::new(&error).into()),
@@ -211,7 +216,13 @@ impl Member {
     }
 
     /// The request continues even if this future is dropped.
-    async fn exchange(self, path: String, body: Vec<u8>, wait_max: Duration) -> io::Result<Bytes> {
+    async fn exchange(
+        self,
+        path: String,
+        body: Vec<u8>,
+        last: Option<LogId<NodeId>>,
+        wait_max: Duration,
+    ) -> io::Result<Bytes> {
         let client = self.peers.client(self.node, &self.address)?;
         let turn = Arc::clone(&self.other.turns).acquire_owned().await;
         let turn = turn.map_err(io::Error::other)?;
@@ -219,25 +230,58 @@ impl Member {
             let asked = self.other.ask(&client, &path, body.into());
             let said = tokio::time::timeout(wait_max.max(LATE_WAIT_MAX), asked).await;
             let said = said.map_err(io::Error::from).flatten();
-            if said.is_ok() {
+            if let Ok(response) = &said {
                 self.peers.note(self.node);
+                if last.is_some() && is_accepted(response) {
+                    self.delivered.send_replace(last);
+                }
             }
             drop(turn);
             said
         });
         asking.await.map_err(io::Error::other)?
     }
+
+    async fn append(
+        &self,
+        rpc: &AppendEntriesRequest<Types>,
+        wait_max: Duration,
+    ) -> Said<AppendEntriesResponse<NodeId>> {
+        // A leader that has lost quorum keeps leading, so followers need the age of its last quorum contact.
+        let body = pack(&self.peers.majority_ms(), &encode(rpc));
+        let last = rpc.entries.last().map(|it| it.log_id);
+        self.say(APPEND, body, last, wait_max).await
+    }
+}
+
+fn is_accepted(response: &[u8]) -> bool {
+    type Response = Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>>;
+    let response = serde_json::from_slice::<Response>(response);
+    matches!(response, Ok(Ok(AppendEntriesResponse::Success)))
 }
 
 impl RaftNetwork<Types> for Member {
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<Types>,
+        mut rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Said<AppendEntriesResponse<NodeId>> {
-        // A leader that has lost quorum keeps leading, so followers need the age of its last quorum contact.
-        let body = pack(&self.peers.majority_ms(), &encode(&rpc));
-        self.say(APPEND, body, option.hard_ttl()).await
+        let delivered = *self.delivered.borrow();
+        if !rpc.entries.iter().any(|it| Some(it.log_id) == delivered) {
+            return self.append(&rpc, option.hard_ttl()).await;
+        }
+        // Raft takes a response as quorum contact at the time of this call, so the peer must confirm the entries again.
+        rpc.prev_log_id = delivered;
+        rpc.entries.clear();
+        match self.append(&rpc, option.hard_ttl()).await? {
+            AppendEntriesResponse::Success => Ok(AppendEntriesResponse::PartialSuccess(delivered)),
+            AppendEntriesResponse::Conflict => {
+                self.delivered.send_replace(None);
+                let lost = io::Error::other("the follower has lost entries that it had accepted");
+                Err(NetworkError::new(&lost).into())
+            }
+            response => Ok(response),
+        }
     }
 
     async fn vote(
@@ -245,7 +289,7 @@ impl RaftNetwork<Types> for Member {
         rpc: VoteRequest<NodeId>,
         option: RPCOption,
     ) -> Said<VoteResponse<NodeId>> {
-        self.say(VOTE, encode(&rpc), option.hard_ttl()).await
+        self.say(VOTE, encode(&rpc), None, option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -256,7 +300,7 @@ impl RaftNetwork<Types> for Member {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<Types, Fatal<NodeId>>> {
         let body = pack(&(vote, snapshot.meta), &snapshot.snapshot);
-        let said = self.say(SNAPSHOT, body, SNAPSHOT_WAIT_MAX).await;
+        let said = self.say(SNAPSHOT, body, None, SNAPSHOT_WAIT_MAX).await;
         said.map_err(|error| match error {
             RPCError::Unreachable(error) => error.into(),
             RPCError::Network(error) => error.into(),
