@@ -176,6 +176,11 @@ impl Answer {
                      directory until you accept their loss (`glidefs export delete NAME` explains how).",
                 );
             }
+            if self.dirty_exports.iter().any(|it| it.role == "closed") {
+                text.push_str(
+                    "\nIf another node has taken over a closed export, its writes cannot be drained: see `glidefs salvage list`.",
+                );
+            }
         }
         text
     }
@@ -240,6 +245,15 @@ mod tests {
         let mut fork = export("a", 0, 0);
         fork.published = false;
         assert!(!judge(&server(0), vec![fork]).safe);
+    }
+
+    #[test]
+    fn writes_of_a_closed_export_point_to_salvage() {
+        let text = |export| judge(&server(0), vec![export]).text();
+        let mut export = export("a", 512, 5);
+        assert!(!text(export.clone()).contains("glidefs salvage list"));
+        export.role = "closed".into();
+        assert!(text(export).contains("glidefs salvage list"));
     }
 
     #[test]

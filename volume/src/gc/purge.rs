@@ -254,7 +254,7 @@ impl<W: World> Bucket<W> {
             (false, _) => format!("its forks: {}", forks.join(", ")),
             (true, Some(pin)) => format!("`{pin}`, an unresolved pin"),
             (true, None) => {
-                "a reader on another node, which keeps it open for a while after its last client"
+                "a reader on this or another node, which keeps it open for a while after its last client"
                     .to_owned()
             }
         }))
