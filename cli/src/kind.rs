@@ -125,9 +125,7 @@ impl Kind {
     pub(crate) async fn delete(&self, context: &Context, name: &Name) -> Ended {
         let mut context = self.locate_for_change(context, name).await?;
         if *self == TOKEN {
-            // Several namespaces can have a token of this name.
-            let token = self.find(&context, name).await?;
-            context = context.within(token.and_then(|it| it["namespace"].as_str()?.parse().ok()));
+            context = context.within(self.namespace_of_token(&context, name).await?);
         }
         let context = &context;
         self.announce_deletion(context, name);
@@ -143,6 +141,30 @@ impl Kind {
             return context.print(&Value::Null, &format!("{} {name}: deleted", self.0.name));
         }
         self.report(context, name, "deleted").await
+    }
+
+    /// Several namespaces can have a token of this name. Without a namespace, the name means only the first of them, so that a
+    /// repeated command cannot revoke another.
+    async fn namespace_of_token(
+        &self,
+        context: &Context,
+        name: &Name,
+    ) -> Result<Option<Name>, Failure> {
+        let namespace_of = |token: Value| token["namespace"].as_str()?.parse::<Name>().ok();
+        let Some(home) = self.find(context, name).await?.and_then(namespace_of) else {
+            return Ok(None);
+        };
+        if context.node.namespace.is_none() && name.qualifier().is_none() {
+            let path = format!("{}/{name}", self.path());
+            let first = context.ask::<Value>(Method::GET, &path, None).await;
+            if first.ok().and_then(namespace_of).as_ref() != Some(&home) {
+                return Err(Failure::refused(format!(
+                    "token `{name}` belongs to namespace `{home}`; to revoke it, add --namespace {home}"
+                )));
+            }
+        }
+        output::notice(&format!("Revoking `{name}` in namespace `{home}`."));
+        Ok(Some(home))
     }
 
     /// `context` is in the resource's namespace.

@@ -184,14 +184,14 @@ impl NamespaceCommand {
 
 pub(crate) async fn audit(context: &Context, user: Option<Name>, limit: usize) -> Ended {
     let all: Vec<Value> = context.ask(Method::GET, &AUDIT.path(), None).await?;
-    AUDIT.print(
-        context,
-        &Vec::from_iter(
-            all.into_iter()
-                .filter(|it| user.as_ref().is_none_or(|user| it["user"] == user.as_str()))
-                .take(limit),
-        ),
-    )
+    // A token whose name was taken in another namespace is recorded as `NAMESPACE__NAME`.
+    let is_wanted = |record: &Value| {
+        let by = serde_json::from_value::<Name>(record["user"].clone());
+        user.as_ref()
+            .is_none_or(|user| by.is_ok_and(|by| by == *user || by.local() == user.as_str()))
+    };
+    let records = all.into_iter().filter(is_wanted).take(limit);
+    AUDIT.print(context, &Vec::from_iter(records))
 }
 
 pub(crate) fn namespace_table(all: &[Value]) -> Table {

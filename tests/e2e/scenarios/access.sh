@@ -84,6 +84,16 @@ cat password ./*.token <(sed -n 3p tls.key) >secrets
 grep -qF "$(sed -n 3p tls.crt)" n1/raft.*
 exits 1 grep -rlFf secrets n1 n2 n3 store printed
 
+step 'the audit log finds a token whose name another namespace had first'
+for namespace in first second; do
+    blixard namespace create "$namespace"
+    blixard token create twin --role operator -n "$namespace" >twin.token
+done
+login twin
+remote secret set note <<<text
+remote context use admin
+eventually json_matches 'any(.namespace == "second")' blixard --json audit --user twin
+
 step 'a rotation replaces the CA on every node'
 cp n3/identity.json old.json
 before=$(authorities 1 2 3)

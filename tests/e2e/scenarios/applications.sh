@@ -207,6 +207,12 @@ check_namespaces() {
     refuses 'several namespaces' blixard token revoke ci
     blixard token revoke lab/ci
     json_matches 'map([.name, .namespace]) == [["ci", "shop"]]' blixard --json token list
+    blixard token create ci -n lab >lab.token
+    has 'in namespace `shop`' blixard token revoke shop/ci
+    refuses 'add --namespace lab' blixard token revoke ci
+    blixard token create first -n shop >shop.token
+    has 'in namespace `shop`' blixard token revoke first
+    json_matches 'map([.name, .namespace]) == [["ci", "lab"]]' blixard --json token list
     refuses 'blixard namespace update' blixard namespace create shop
     has 'quota' blixard namespace update shop --vms 3
     blixard service create shop/web -l app=web -p 80

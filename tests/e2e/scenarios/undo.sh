@@ -66,6 +66,8 @@ check_backup() {
     blixard backup create nightly --schedule "$NEVER" --keep 3 --copy-to "file://$WORK/second"
     blixard volume snapshot create data backup.nightly.mine
     blixard backup run nightly
+    blixard backup update nightly --set 'schedule=0 1 29 2 *'
+    json_matches '.[0].last_success_ms > 0' blixard --json backup list
     write_records db 4 6
     booted=$(boot_id db)
     blixard vm suspend db

@@ -73,6 +73,21 @@ impl State {
             .ok_or(ResourceError::NotEmpty)
     }
 
+    /// Since schema 12, a changed policy keeps the time of its last success, on which an alert depends.
+    fn put_backup(&mut self, policy: BackupPolicy, now_ms: u64) {
+        let backups = &mut self.automation.backups;
+        let earlier = backups.get(&policy.name).filter(|_| self.schema >= 12);
+        let status = BackupStatus {
+            name: policy.name.clone(),
+            last_success_ms: earlier.and_then(|it| it.last_success_ms),
+            policy,
+            created_ms: now_ms,
+            requested: 0,
+            last: None,
+        };
+        backups.insert(status.name.clone(), status);
+    }
+
     fn record_backup_run(
         &mut self,
         name: Name,
@@ -130,17 +145,7 @@ impl State {
             {
                 return Err(ResourceError::TooMany(Kind::Backup, ENTRIES_MAX));
             }
-            AutomationChange::PutBackup(policy) => drop(backups.insert(
-                policy.name.clone(),
-                BackupStatus {
-                    name: policy.name.clone(),
-                    policy,
-                    created_ms: now_ms,
-                    requested: 0,
-                    last: None,
-                    last_success_ms: None,
-                },
-            )),
+            AutomationChange::PutBackup(policy) => self.put_backup(policy, now_ms),
             AutomationChange::BackupRan(name, run) => self.record_backup_run(name, run, now_ms)?,
             AutomationChange::Trigger(kind @ Kind::Gitops, name) => {
                 git.get_mut(&name).ok_or(missing(kind, name))?.requested = requested;

@@ -122,7 +122,9 @@ pub enum ResourceError {
         "namespace `{0}` would use {1} {2}, but its quota is {3}; delete something, or have an admin run `blixard namespace set`"
     )]
     OverQuota(Name, u64, String, u64),
-    #[error("token `{0}` already exists; revoke it first, or choose another name")]
+    #[error(
+        "token `{0}` already exists; choose another name. `blixard token list` shows which namespace has it"
+    )]
     TokenExists(Name),
     #[error("deployment `{0}` has no earlier revision to roll back to")]
     NoEarlierRevision(Name),
