@@ -33,7 +33,7 @@ pub(crate) enum Command {
         target: Target,
         replicas: u32,
     },
-    /// Replace all replicas in a rolling update
+    /// Replace all replicas with the template that was applied last, even after a rollback
     #[command(after_help = "Example:\n  blixard deployment restart web")]
     Restart(Target),
     /// Return to the previous revision in a rolling update

@@ -152,8 +152,12 @@ pub async fn resolve(address: &str) -> Option<IpAddr> {
 
 /// Whether the kernel would send to this address from this address. No packet is sent.
 pub(super) fn is_local(address: IpAddr) -> bool {
-    let source = UdpSocket::bind(unspecified(address))
-        .and_then(|it| it.connect((address, 9)).and(it.local_addr()));
+    // IPv4 would choose the interface's primary address. It refuses a foreign source, even with `ip_nonlocal_bind`.
+    let from = match address {
+        IpAddr::V4(_) => (address, 0).into(),
+        IpAddr::V6(_) => unspecified(address),
+    };
+    let source = UdpSocket::bind(from).and_then(|it| it.connect((address, 9)).and(it.local_addr()));
     address.is_loopback() || source.is_ok_and(|it| it.ip() == address)
 }
 

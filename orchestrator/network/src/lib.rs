@@ -293,6 +293,8 @@ async fn keep_serving<F: Future<Output = io::Result<()>>>(
 ) {
     let mut reported = None;
     while let Err(error) = server().await {
+        // Deleting a network breaks its servers just before it ends this task.
+        sleep(CHECK_INTERVAL).await;
         if reported.replace(error.kind()) != Some(error.kind()) {
             let text = format!(
                 "{} cannot serve {what} on this network, and keeps trying: {error}",
@@ -300,6 +302,5 @@ async fn keep_serving<F: Future<Output = io::Result<()>>>(
             );
             cluster.warn(&bridge.network, text).await;
         }
-        sleep(CHECK_INTERVAL).await;
     }
 }

@@ -4,6 +4,9 @@
 # shellcheck source=tests/e2e/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
 start_cluster 2
+# Node 2 listens on a secondary address, which the kernel does not choose as a source.
+on 2 sysctl -qw net.ipv4.conf.eth0.promote_secondaries=1
+printf 'address %s/24 dev eth0\n' 'add 192.0.2.102' 'delete 192.0.2.2' 'add 192.0.2.2' | ip -n n2 -batch -
 socat TCP-LISTEN:7,bind=192.0.2.254,fork,reuseaddr PIPE &
 blixard network create app --subnet 10.20.0.0/24
 blixard network create other --subnet 10.21.0.0/24 --internal

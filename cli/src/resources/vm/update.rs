@@ -93,6 +93,12 @@ async fn with_version(context: &Context, image: String) -> String {
 }
 
 fn merge(table: &mut Value, given: &Value) {
+    // The words after `--` become one of these fields, and replace the whole earlier command.
+    for (field, other) in [("command", "args"), ("args", "command")] {
+        if given.get(field).is_some() && given.get(other).is_none() {
+            unset(table, other);
+        }
+    }
     for (field, value) in given
         .as_object()
         .into_iter()
@@ -147,6 +153,16 @@ pub(crate) fn unset(table: &mut Value, path: &str) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_command_replaces_the_earlier_arguments() {
+        let mut table = json!({"args": ["one"], "cpus": 2});
+        merge(&mut table, &json!({"command": ["echo"]}));
+        assert_eq!(table, json!({"command": ["echo"], "cpus": 2}));
+        merge(&mut table, &json!({"args": ["two"]}));
+        merge(&mut table, &json!({"cpus": 4}));
+        assert_eq!(table, json!({"args": ["two"], "cpus": 4}));
+    }
 
     #[test]
     fn an_update_changes_only_what_it_names() {
