@@ -155,7 +155,7 @@ async fn stop(context: &Context, force: bool) -> Ended {
     if let Some(me) = me.filter(|me| !is_alone && !force && me.vms > 0) {
         let (name, id, vms) = (&me.name, me.id, me.vms);
         return Err(Failure::refused(format!(
-            "{name} has {vms} VMs. They keep running during the maintenance window, and then reboot on other nodes. Migrate them with `blixard cluster drain {id}`, or add --force for a short stop"
+            "{name} has VMs ({vms}). They keep running during the maintenance window, and then reboot on other nodes. Migrate them with `blixard cluster drain {id}`, or add --force for a short stop"
         )));
     }
     let socket = host::stop(&context.node.client).await?;

@@ -84,6 +84,7 @@ in
       openCluster = withDefault types.bool false "Open the cluster's TCP ports.";
       openOverlay = withDefault types.bool false "Open the VXLAN port, which has no authentication or encryption.";
       openApi = withDefault types.bool false "Open the port of `settings.api.listen`.";
+      openSandboxes = withDefault types.bool false "Open the port of `settings.api.sandboxes.listen`.";
       openLambda = withDefault types.bool false "Open the port of the Lambda endpoint.";
       allowGuests = withDefault types.bool true "Allow DHCP, DNS and forwarding on the bridges of named networks.";
     };
@@ -103,6 +104,19 @@ in
         listen = nullable socketAddress "IP and port for HTTP, gRPC and the dashboard over TLS.";
         certificate_file = nullable types.str "PEM certificate chain, read at startup. Defaults to a self-signed certificate.";
         key_file = nullable runtimePath "PEM private key of that certificate.";
+        sandboxes = {
+          listen = nullable socketAddress "IP and port for the E2B SDKs. The other sandbox settings require it.";
+          domain = nullable types.str "Clients reach the listener as `*.DOMAIN`.";
+          certificate_file = nullable types.str "PEM wildcard certificate. Without it, the listener serves plain HTTP.";
+          key_file = nullable runtimePath "PEM private key of that certificate.";
+          spares = nullable (types.ints.between 0 255) "Sandboxes to prepare for each recently used template.";
+          base_image = nullable types.str "Debian or Ubuntu image of the built-in templates.";
+          apt_mirror = nullable types.str "APT mirror of the built-in templates.";
+          pip_index = nullable types.str "Python package index of the built-in templates.";
+          npm_registry = nullable types.str "npm registry of the built-in templates.";
+          allow = nullable (types.listOf types.str) "Private ranges that builds and sandboxes may reach.";
+          volume_gb = nullable types.ints.unsigned "Size in GiB of a volume that the SDKs create.";
+        };
       };
       raft = {
         heartbeat_ms = nullable (types.ints.between 10 500) "Heartbeat interval.";
@@ -193,6 +207,7 @@ in
       (onInterface cfg.firewall.interface {
         allowedTCPPorts = lib.optionals cfg.firewall.openCluster clusterPorts
           ++ lib.optionals cfg.firewall.openApi (portsOf settings.api.listen)
+          ++ lib.optionals cfg.firewall.openSandboxes (portsOf settings.api.sandboxes.listen)
           ++ lib.optionals cfg.firewall.openLambda (portsOf settings.functions.lambda_listen);
         allowedUDPPorts = lib.optional cfg.firewall.openOverlay settings.network.vxlan_port;
       })

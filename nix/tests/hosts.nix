@@ -82,12 +82,16 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
 
   external = host "blixard" {
     credentials = { glidefsToken = secret; lambdaAccessKey = secret; natsUrl = "${work}/nats-url"; };
-    firewall = { openCluster = true; openLambda = true; };
+    firewall = { openCluster = true; openLambda = true; openSandboxes = true; };
     settings = {
       name = "external"; data_dir = "${work}/external"; listen = "127.0.0.1:7443"; address = "127.0.0.1:7443";
       ports_on = "127.0.0.1"; labels.zone = "a"; taints = [ "gpu" ]; reserve_mb = 512; devices.fpga = [ "ffff:01:00.0" ];
       maintenance_window_s = 0; uefi_firmware = "${work}/\"quoted\".fd";
       api.listen = "127.0.0.1:8443";
+      api.sandboxes = {
+        listen = "127.0.0.1:3000"; domain = "example.com:3000"; spares = 0; base_image = "debian"; allow = [ "192.0.2.8/29" ];
+        apt_mirror = "http://192.0.2.9/debian"; pip_index = "http://192.0.2.9/pypi"; npm_registry = "http://192.0.2.9/npm"; volume_gb = 1;
+      };
       raft = { heartbeat_ms = 50; election_min_ms = 200; election_max_ms = 400; };
       glidefs = { api = "http://127.0.0.1:8080"; socket = "/run/glidefs/nbd.sock"; };
       qemu = { program = "qemu-system-x86_64"; accelerator = "tcg"; };

@@ -51,6 +51,11 @@ variable "drain_time" {
   default     = "15m"
 }
 
+variable "unmount_time" {
+  description = "Delay before the job stops. A drain stops it while the last task's volumes are still being unmounted"
+  default     = "30s"
+}
+
 locals {
   environment = <<-END
     {{ with nomadVar "nomad/jobs/glidefs" }}{{ range .Tuples }}{{ .K }}={{ .V | toJSON }}
@@ -83,9 +88,10 @@ job "glidefs" {
     }
 
     task "server" {
-      driver       = "raw_exec"
-      kill_signal  = "SIGTERM"
-      kill_timeout = var.drain_time
+      driver         = "raw_exec"
+      shutdown_delay = var.unmount_time
+      kill_signal    = "SIGTERM"
+      kill_timeout   = var.drain_time
 
       config {
         command = "${var.bin_dir}/glidefs"
@@ -112,7 +118,7 @@ job "glidefs" {
           cache.dir = "$${CACHE_DIR}"
           cache.disk_size = "$${CACHE_SIZE}"
           storage.url = "$${STORE_URL}"
-          {{ with nomadVar "nomad/jobs/glidefs" }}{{ if .GLIDEFS_PASSWORD }}
+          {{ with nomadVar "nomad/jobs/glidefs" }}{{ if .GLIDEFS_PASSWORD.Value }}
           storage.encryption_password = "$${GLIDEFS_PASSWORD}"
           {{ end }}{{ end }}
           {{ if env "ENDPOINT" }}
@@ -133,7 +139,8 @@ job "glidefs" {
     }
 
     task "plugin" {
-      driver = "raw_exec"
+      driver         = "raw_exec"
+      shutdown_delay = var.unmount_time
 
       config {
         command = "${var.bin_dir}/glidefs-csi"

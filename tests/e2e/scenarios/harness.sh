@@ -59,3 +59,7 @@ s3_set delay_ms=0
 step 'a rate limit'
 s3_set one_write_per_second=1
 refuses 'error: 429' s3 --fail-early "$key"{,,,,}
+
+step 'a node names the reason why its GlideFS cannot start'
+STORE_URL=s3://absent/store add_host 2
+refuses NoSuchBucket on 2 blixard cluster init -c n2.toml

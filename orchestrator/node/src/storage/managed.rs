@@ -229,6 +229,7 @@ impl ManagedGlideFs {
             why: error.to_string(),
         })?;
         let log = self.folder.join("glidefs.log");
+        let earlier_bytes = log.metadata().map_or(0, |it| it.len());
         let child = spawn(&self.program, &self.folder.join(CONFIG), &log);
         let child = child.map_err(|error| ManagedError::Program {
             program: self.program.clone(),
@@ -239,7 +240,10 @@ impl ManagedGlideFs {
         let began = tokio::time::Instant::now();
         while !answers(&self.glidefs).await {
             if let Ok(Some(status)) = child.try_wait() {
-                let status = status.to_string();
+                let status = match last_line(Path::new(&log), earlier_bytes) {
+                    Some(cause) => format!("{status}; {cause}"),
+                    None => status.to_string(),
+                };
                 return Err(ManagedError::Ended { status, log });
             }
             if began.elapsed() > START_WAIT_MAX {
@@ -339,6 +343,15 @@ fn spawn(program: &str, config: &Path, log: &Path) -> std::io::Result<Child> {
         .stdout(log.try_clone()?)
         .stderr(log);
     command.process_group(0).spawn()
+}
+
+/// The last line after byte `from` of a log.
+fn last_line(log: &Path, from: u64) -> Option<String> {
+    use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom};
+    let mut file = std::fs::File::open(log).ok()?;
+    file.seek(SeekFrom::Start(from)).ok()?;
+    let lines = BufReader::new(file).lines().map_while(Result::ok);
+    lines.filter(|it| !it.trim().is_empty()).last()
 }
 
 /// Creates the socket directory. Under [`RUN`], other users can traverse but not list it, regardless of the umask.
