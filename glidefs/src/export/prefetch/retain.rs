@@ -105,7 +105,8 @@ impl<W: World> Retention<W> {
                 .fill_together(&frames, SPACE_WAIT_MAX)
                 .await;
         }
-        Some(())
+        // Reopening the volume drops its pages, which also ends the loop.
+        self.check_unchanged()
     }
 
     fn check_unchanged(&self) -> Option<()> {

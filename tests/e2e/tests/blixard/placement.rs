@@ -44,7 +44,8 @@ fn a_node_stays_warm_while_its_vm_writes_on_another() -> Result<()> {
     const MEBIBYTES: u64 = 256;
     let mut guest = wake_on_the_warm_node(MEBIBYTES)?;
     let warm = guest.node;
-    let copies = || guest.cluster.log(warm).matches("is_complete=true").count();
+    let copied = "export=web is_complete=true";
+    let copies = || guest.cluster.log(warm).matches(copied).count();
     let copies_before = copies();
     let other = node_of(&guest.cluster.ask(0, &["vm", "migrate", "web"])?["node"])?;
     guest
