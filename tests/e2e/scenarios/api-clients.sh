@@ -110,7 +110,7 @@ step 'schemathesis on Blixard'
 # Left out: routes that take URLs or host paths, change the membership or upgrade the connection.
 excluded='^(POST|PUT) /v1/(vms|vms/.name.|vms/.name./restart|plan|validate|dry-run|apply|deployments|functions)$'
 excluded+='|^(POST|PUT|DELETE) /v1/(storage|pools/|gitops|backups|nix-closures|restore|leave|rotate-ca|nodes|tokens/)'
-excluded+='|/(image-import|image-build|function-deploy|agent|console|.port.|.part.)$'
+excluded+='|/(image-import|image-build|function-deploy|sandbox-template|agent|console|.port.|.part.)$'
 target=(https://192.0.2.1:8443 "$(<admin.token)" --tls-verify n1/api.crt --exclude-name-regex "$excluded")
 EXISTING=web EXAMPLES=1 fuzz "${target[@]}" --include-method GET --mode positive
 rpc operator Delete '{kind: "vm", name: "web"}'
