@@ -80,6 +80,10 @@ impl<W: World> Volume<W> {
     /// Does the first step of `fork`, whose parent is this volume, so that it can overlap with a drain. After a failure, the
     /// fork repeats it.
     pub async fn pin_for(&self, fork: &mut Fork) {
+        #[cfg(feature = "planted")]
+        if self.inner.bucket.is_planted(crate::Planted::PinAfterRoot) {
+            return;
+        }
         fork.is_pinned = self
             .inner
             .bucket
