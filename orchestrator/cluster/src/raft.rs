@@ -331,6 +331,8 @@ impl Cluster {
             let leader = self.leader(&to)?;
             let index = leader.ask(hyper::Method::GET, "/cluster/index", None);
             let index: Option<u64> = match self.unless_replaced(&to, Box::pin(index)).await {
+                // A leader that has just handed over refuses, although the cluster has a quorum.
+                Some(Err(_)) if may_confirm_again(began).await => continue,
                 Some(index) => index?,
                 None if began.elapsed() < LEADER_WAIT_MAX => continue,
                 None => return Err(AskError::unavailable(&LEADER_CHANGED)),
