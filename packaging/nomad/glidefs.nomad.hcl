@@ -51,11 +51,6 @@ variable "drain_time" {
   default     = "15m"
 }
 
-variable "unmount_time" {
-  description = "Delay before the job stops. A drain stops it while the last task's volumes are still being unmounted"
-  default     = "30s"
-}
-
 locals {
   environment = <<-END
     {{ with nomadVar "nomad/jobs/glidefs" }}{{ range .Tuples }}{{ .K }}={{ .V | toJSON }}
@@ -88,10 +83,9 @@ job "glidefs" {
     }
 
     task "server" {
-      driver         = "raw_exec"
-      shutdown_delay = var.unmount_time
-      kill_signal    = "SIGTERM"
-      kill_timeout   = var.drain_time
+      driver       = "raw_exec"
+      kill_signal  = "SIGTERM"
+      kill_timeout = var.drain_time
 
       config {
         command = "${var.bin_dir}/glidefs"
@@ -139,8 +133,7 @@ job "glidefs" {
     }
 
     task "plugin" {
-      driver         = "raw_exec"
-      shutdown_delay = var.unmount_time
+      driver = "raw_exec"
 
       config {
         command = "${var.bin_dir}/glidefs-csi"

@@ -179,9 +179,4 @@ eventually json_matches 'any(.Status == "down")' get nodes
 run db 1 'db[0]'
 advances output db 1
 has_records <(in_volume db 1 'cat records') "$records"
-
-step 'a drain unmounts the volume before it stops the server'
-nomad node drain -enable -yes "$(get nodes | jq -r '.[] | select(.Name == "n1").ID')"
-eventually prints '' node 1 'pidof glidefs glidefs-csi || true'
-prints '' node 1 'grep nbd /proc/mounts; cat /sys/block/nbd*/pid 2>/dev/null || true'
 step passed
