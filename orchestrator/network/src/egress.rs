@@ -85,11 +85,14 @@ impl Enforcer {
             }
             let mut error = self.applied.borrow().1.clone();
             if has_changed {
-                error = table
-                    .apply(cluster, config)
-                    .await
-                    .err()
-                    .map(|it| it.to_string());
+                match host::unless_timed_out(table.apply(cluster, config).await) {
+                    Ok(outcome) => error = outcome.err(),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot install the egress policies; retrying");
+                        check_at = Instant::now();
+                        continue;
+                    }
+                }
             }
             if self.applied.send_replace((request, error.clone())).1 != error
                 && let Some(error) = error
@@ -109,7 +112,10 @@ impl Enforcer {
         let (request, mut applied) = (*self.requested.borrow(), self.applied.subscribe());
         match timeout(APPLY_WAIT_MAX, applied.wait_for(|it| it.0 >= request)).await {
             Ok(Ok(applied)) => applied.1.as_ref().map_or(Ok(()), |why| Err(failed(why))),
-            _ => Err(failed("it did not change within 30 s")),
+            _ => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                failed("it did not change within 30 s"),
+            )),
         }
     }
 

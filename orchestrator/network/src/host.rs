@@ -74,6 +74,14 @@ pub(super) async fn run(command: &str, input: &str) -> io::Result<Vec<u8>> {
     .into_bytes())
 }
 
+/// Separates a timeout, which is worth a retry, from an outcome to report.
+pub(super) fn unless_timed_out<T>(outcome: io::Result<T>) -> io::Result<Result<T, String>> {
+    match outcome {
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(error),
+        outcome => Ok(outcome.map_err(|error| error.to_string())),
+    }
+}
+
 async fn query<T: DeserializeOwned>(command: &str) -> io::Result<T> {
     Ok(serde_json::from_slice(&run(command, "").await?)?)
 }

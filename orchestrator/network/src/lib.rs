@@ -47,7 +47,9 @@ pub use plan::{mac, mac_text};
 
 /// How soon deleted links and flushed firewall rules are restored.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-const TAP_WAIT_MAX: Duration = Duration::from_secs(30);
+const BRIDGE_WAIT_MAX: Duration = Duration::from_secs(30);
+/// In a burst, a start waits for the tap devices of the others, and on a busy host each can take a second.
+const TAP_WAIT_MAX: Duration = Duration::from_secs(90);
 /// Allows one retransmitted SYN. The caller then tries another VM, or this one again.
 const CONNECT_WAIT_MAX: Duration = Duration::from_millis(1500);
 /// Below the shortest idle timeout, so that an open connection keeps its VM awake.
@@ -113,7 +115,13 @@ impl Overlay {
         let mut changes = cluster.known().changes();
         loop {
             let wanted = plan();
-            let status = links.apply(&wanted, cluster.addresses()).await;
+            let status = match links.apply(&wanted, cluster.addresses()).await {
+                Ok(status) => status,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot set up the networks; retrying");
+                    continue;
+                }
+            };
             for (name, outcome) in &status.bridges {
                 if let Err(why) = outcome
                     && self.0.borrow().bridges.get(name) != Some(outcome)
@@ -134,7 +142,7 @@ impl Overlay {
     }
 
     /// Waits until the tap device of a VM on this node is connected and filtered.
-    pub async fn interface(&self, generation: Generation) -> Result<Interface, String> {
+    pub async fn interface(&self, generation: Generation) -> io::Result<Interface> {
         let mut status = self.0.subscribe();
         match timeout(
             TAP_WAIT_MAX,
@@ -142,8 +150,11 @@ impl Overlay {
         )
         .await
         {
-            Ok(Ok(status)) => status.taps[&generation].clone(),
-            _ => Err("its tap device was not created in time".to_owned()),
+            Ok(Ok(status)) => status.taps[&generation].clone().map_err(io::Error::other),
+            _ => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "its tap device was not created in time",
+            )),
         }
     }
 
@@ -160,7 +171,7 @@ impl Overlay {
         let user = user.ok_or_else(|| fail("blixardd must run as root"))?;
         let mut status = self.0.subscribe();
         let bridge = match timeout(
-            TAP_WAIT_MAX,
+            BRIDGE_WAIT_MAX,
             status.wait_for(|it| it.bridges.contains_key(network)),
         )
         .await

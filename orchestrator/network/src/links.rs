@@ -31,6 +31,12 @@ pub(super) struct Status {
     pub(super) taps: BTreeMap<Generation, Result<Interface, String>>,
 }
 
+impl Status {
+    fn is_ok(&self) -> bool {
+        self.taps.values().all(Result::is_ok) && self.bridges.values().all(Result::is_ok)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Links {
     me: NodeId,
@@ -65,40 +71,49 @@ impl Links {
     }
 
     /// Installs the firewall rules first, so that no link ever carries unfiltered traffic.
-    pub(super) async fn apply(&mut self, plan: &Plan, members: BTreeMap<NodeId, String>) -> Status {
+    ///
+    /// Fails only if a command times out. That shows a busy host and says nothing about a link, so the caller tries again.
+    pub(super) async fn apply(
+        &mut self,
+        plan: &Plan,
+        members: BTreeMap<NodeId, String>,
+    ) -> io::Result<Status> {
+        let applied = self.ensure_all(plan, members).await;
+        if !applied.as_ref().is_ok_and(Status::is_ok) {
+            self.checked_at = None;
+        }
+        applied
+    }
+
+    async fn ensure_all(
+        &mut self,
+        plan: &Plan,
+        members: BTreeMap<NodeId, String>,
+    ) -> io::Result<Status> {
         let mut status = Status::default();
         let is_empty = plan.bridges.is_empty() && plan.taps.is_empty();
         if self.is_clean && is_empty {
-            return status;
+            return Ok(status);
         }
         self.resolve(members).await;
-        let prepared = self.prepare(plan).await.map_err(|error| error.to_string());
+        let prepared = host::unless_timed_out(self.prepare(plan).await)?;
         self.is_clean = is_empty && !self.existing.values().any(|it| self.is_ours(it));
         for bridge in &plan.bridges {
             let outcome = match prepared.clone() {
-                Ok(()) => self
-                    .ensure_bridge(bridge)
-                    .await
-                    .map_err(|error| error.to_string()),
+                Ok(()) => host::unless_timed_out(self.ensure_bridge(bridge).await)?,
                 Err(why) => Err(why),
             };
             status.bridges.insert(bridge.network.clone(), outcome);
         }
         for tap in &plan.taps {
             let outcome = match status.bridges.get(&tap.network) {
-                Some(Ok(bridge)) => self
-                    .ensure_tap(tap, bridge)
-                    .await
-                    .map_err(|error| error.to_string()),
+                Some(Ok(bridge)) => host::unless_timed_out(self.ensure_tap(tap, bridge).await)?,
                 Some(Err(why)) => Err(why.clone()),
                 None => Err("the subnet has no free address for this node".to_owned()),
             };
             status.taps.insert(tap.generation, outcome);
         }
-        if status.taps.values().any(Result::is_err) || status.bridges.values().any(Result::is_err) {
-            self.checked_at = None;
-        }
-        status
+        Ok(status)
     }
 
     async fn resolve(&mut self, members: BTreeMap<NodeId, String>) {

@@ -207,13 +207,14 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 .egress()
                 .sync()
                 .await
-                .map_err(|error| StepError::Lacks(error.to_string()))?;
+                .map_err(|error| StepError::opening(&error, error.to_string()))?;
         }
         if let Some(network) = &vm.guest.settings.network {
             let interface = self.overlay.interface(generation).await;
-            devices.interface = Some(
-                interface.map_err(|why| StepError::Lacks(format!("network `{network}`: {why}")))?,
-            );
+            devices.interface =
+                Some(interface.map_err(|why| {
+                    StepError::opening(&why, format!("network `{network}`: {why}"))
+                })?);
         }
         if hardware
             .as_ref()

@@ -44,6 +44,15 @@ impl From<Refused> for StepError {
 }
 
 impl StepError {
+    /// A node that was too slow to open something does not lack it, and tries again.
+    pub(super) fn opening(cause: &std::io::Error, what: String) -> Self {
+        let error = Self::Lacks(what);
+        match cause.kind() {
+            std::io::ErrorKind::TimedOut => Self::Unavailable(error.to_string()),
+            _ => error,
+        }
+    }
+
     /// Whether a retry on this node would fail in the same way.
     pub(super) fn is_unfit(&self) -> bool {
         match self {

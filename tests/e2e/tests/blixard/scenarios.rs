@@ -441,6 +441,13 @@ fn nodes_recover_from_full_disks_and_wrong_clocks() -> Result<()> {
     run("broken-nodes", &[])
 }
 
+#[tier(full, faults)]
+#[requires(cluster)]
+#[test]
+fn vms_start_although_network_commands_time_out() -> Result<()> {
+    run("busy-host", &[])
+}
+
 #[tier(standard)]
 #[requires(cluster)]
 #[test]
