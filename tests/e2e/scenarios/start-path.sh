@@ -18,6 +18,8 @@ spare_volumes() {
 }
 # No start waits for the backup of the cluster state, or for a node's checks of the store.
 TRACED='!/cluster.!/probe.'
+# Prints a filter that leaves out the existing sandboxes and spares, which record their boot objects in the background.
+other_sandboxes() { glidefs_of 1 export list --all --json | jq -j '.[].name | select(test("^s[0-9a-f]{24}$")) | "!" + .'; }
 is_quiet() { json_matches '.requests == 0' s3_trace "$TRACED" sleep 3; }
 last_start() { curl -fsS --unix-socket "$BLIXARD_SOCKET" 'http://localhost/v1/starts?limit=1' | jq -c '.[] | {kind, phases_ms}' >&2; }
 
@@ -35,7 +37,7 @@ without_store() {
 waits_for() {
     local trace
     eventually is_quiet
-    trace=$(s3_trace "$TRACED" "${@:3}")
+    trace=$(s3_trace "$TRACED$(other_sandboxes)" "${@:3}")
     jq -r --arg title "$1" '"\($title): \(.longest_chain | length) dependent of \(.requests) requests"' <<<"$trace" >&2
     last_start
     json_matches ".longest_chain | length <= $2" echo "$trace"
