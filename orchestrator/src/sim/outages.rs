@@ -281,6 +281,28 @@ fn forwarded_requests_follow_a_new_leader() {
 }
 
 #[test]
+fn followers_read_while_a_drained_leader_hands_over() {
+    check(async |play| {
+        play.stage.set_latency(Some(20));
+        let leader = play.able().voters().1.unwrap();
+        let clusters = play.nodes.values().filter_map(|it| it.cluster.clone());
+        let readers = clusters.map(async |cluster| {
+            while [None, Some(leader)].contains(&cluster.voters().1) {
+                cluster.current().await.expect("there is a quorum");
+                sleep(Duration::from_millis(1)).await;
+            }
+        });
+        let readers = timeout(Duration::from_secs(60), join_all(readers));
+        let drain = Command::Drain {
+            node: leader,
+            is_draining: true,
+        };
+        assert!(play.ask(drain).await);
+        readers.await.expect("another node leads");
+    });
+}
+
+#[test]
 fn a_drained_leader_hands_over_and_its_shutdown_interrupts_nothing() {
     let (wrong, _) = play_script(0, Planted::Nothing, async |play| {
         play.stage.set_latency(Some(20));
