@@ -202,6 +202,15 @@ impl<W: World> Journal<W> {
         self.mode.get().unwrap_or(DurabilityLevel::Ceph)
     }
 
+    /// The level for a sync's nonce. After a switch to `local`, the writer may still wait to publish an earlier level,
+    /// which only a marked nonce can carry.
+    pub(crate) fn nonce_level(&self) -> DurabilityLevel {
+        match (self.mode(), self.next.get().flatten()) {
+            (DurabilityLevel::Local, Some(pending)) => level_of(pending),
+            (mode, _) => mode,
+        }
+    }
+
     pub(crate) fn waits_for_store(&self) -> bool {
         self.mode() == DurabilityLevel::Store
     }

@@ -160,7 +160,7 @@ impl<W: World> Syncer<W> {
     pub(super) async fn begin(&self, kept: &Kept) -> Result<Option<Attempt<W>>, SyncError> {
         let nonce = journal::nonce(
             &self.context.world,
-            self.journal().map(Journal::mode).unwrap_or_default(),
+            self.journal().map(Journal::nonce_level).unwrap_or_default(),
         );
         let leaving = self.export().role() == Role::Leaving;
         if leaving {

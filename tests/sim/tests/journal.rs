@@ -377,6 +377,31 @@ fn a_switch_during_a_sync_holds_after_a_restart_without_the_store() {
 }
 
 #[test]
+fn a_switch_completes_while_the_journal_starts() {
+    let levels = [DurabilityLevel::Local, DurabilityLevel::Store];
+    for (level, delay_ms) in (0..300)
+        .step_by(20)
+        .flat_map(|ms| levels.map(|it| (it, ms)))
+    {
+        simulate(delay_ms, async move |sim, ceph| {
+            let node = Node::start(&sim, "a", &using(&ceph)).await;
+            drop(node.connect("data").await);
+            node.set(DurabilityLevel::Ceph).await;
+            node.detach("data").await;
+            let data = node.connect("data").await;
+            sim.sleep(Duration::from_millis(delay_ms)).await;
+            let switch = race(Box::pin(node.set(level)), sim.sleep(MINUTE)).await;
+            assert!(matches!(switch, First::Left(())), "after {delay_ms} ms");
+            sim.set_store_outage(None, true);
+            assert_eq!(
+                commits(&sim, &data, 1).await,
+                level == DurabilityLevel::Local
+            );
+        });
+    }
+}
+
+#[test]
 fn local_durability_loses_them() {
     assert!((0..10).any(|seed| !survives(seed, DurabilityLevel::Local, |_| ())));
 }
