@@ -6,7 +6,9 @@ let
     inherit name;
     system = "x86_64-linux";
     builder = "/bin/sh";
-    args = [ "-ec" script ];
+    # Without `exit`, bash replaces itself with the last command. Coreutils close their output before they exit, and Nix
+    # kills a builder that has done so (NixOS/nix#1426).
+    args = [ "-ec" "${script}\nexit" ];
     PATH = config.microvm.stubPath or "/usr/bin:/bin:/usr/sbin:/sbin";
   });
   tools = build "tools" { } ''
