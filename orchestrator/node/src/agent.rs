@@ -52,7 +52,7 @@ use work::{Ended, Work};
 /// VMs that start, or that save their memory, at the same time for each CPU. They mostly wait for the store.
 const STEPS_PER_CPU: usize = 12;
 
-/// A VM whose hypervisor has not responded for this long is reported as failed.
+/// A VM is reported as failed once its hypervisor, or the cluster during a step, has not responded for this long.
 const SILENT_MAX: Duration = Duration::from_secs(30);
 
 /// How often a VM that no node could resume tries them all again.
@@ -502,6 +502,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         };
         memory.failed_at = Some(now);
         tracing::warn!(machine = %name, ?step, %error, "step failed; retrying");
+        let failing_for = now - *memory.failing_since.get_or_insert(now);
+        // A report can only arrive once the cluster is available again, and the retry then succeeds too.
+        let is_outage = matches!(error, StepError::Cluster(AskError::Unavailable(_)));
+        if is_outage && failing_for < SILENT_MAX {
+            return;
+        }
         let why = error.to_string();
         memory.refusals += u32::from(error.is_unfit());
         let is_unfit = match step {
@@ -516,7 +522,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         self.tell_failure(name, found).await;
         if is_unfit {
             memory.failing_since = None;
-        } else if now - *memory.failing_since.get_or_insert(now) >= RETRY_NODES_INTERVAL {
+        } else if failing_for >= RETRY_NODES_INTERVAL {
             memory.failing_since = None;
             self.retry_other_nodes(name).await;
         }

@@ -281,6 +281,30 @@ fn forwarded_requests_follow_a_new_leader() {
 }
 
 #[test]
+fn a_short_loss_of_the_quorum_fails_no_vm() {
+    check(async |play| {
+        play.stage.set_latency(Some(20));
+        for (round, wanted) in (0..8).zip([Wanted::Suspended, Wanted::Running].into_iter().cycle())
+        {
+            for number in 0..MACHINES {
+                assert!(play.ask(want(machine(number).name, wanted)).await);
+            }
+            sleep(Duration::from_millis(10 * round)).await;
+            let leader = play.able().voters().1.unwrap();
+            play.net.cut(&[leader]);
+            sleep(Duration::from_millis(900)).await;
+            play.net.cut(&[]);
+            play.wait(20, &[]).await;
+            let events = play.able().known().look(|state| state.events.clone());
+            let failure = events
+                .iter()
+                .find(|it| it.what.contains("cluster is unavailable"));
+            assert!(failure.is_none(), "{failure:?}");
+        }
+    });
+}
+
+#[test]
 fn followers_read_while_a_drained_leader_hands_over() {
     check(async |play| {
         play.stage.set_latency(Some(20));
