@@ -78,7 +78,11 @@ fn credentials_that_end_are_said_once_with_what_to_do() -> Result<()> {
 fn a_certificate_that_nobody_signed_stops_no_writer() -> Result<()> {
     let seen = short("certificate not trusted")?;
     ensure!(seen.answered_writes > 0, "{seen:?}");
-    ensure!(seen.lines.iter().all(|(_, times)| *times == 1), "{seen:?}");
+    for (line, times) in &seen.lines {
+        // The server starts twice, and each start warns about its configuration.
+        let is_per_start = line.contains("the API has no token");
+        ensure!(*times == if is_per_start { 2 } else { 1 }, "{seen:?}");
+    }
     Ok(())
 }
 
