@@ -83,6 +83,8 @@ check_resume() {
     local round
     blixard vm create idle --image base --memory 256
     eventually guest idle true
+    # Readers release their pins a minute after their last use, which must not fall into a trace.
+    eventually prints '' find store/nbd -regextype egrep -regex '.*(/function\.[^/]*|\.kernel|\.initrd)/pins/[^.].*'
     for round in first second; do
         blixard vm suspend idle
         # The cache report samples the boot object of each volume that is opened.
