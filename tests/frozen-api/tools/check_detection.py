@@ -34,7 +34,10 @@ HARMLESS = [
 BREAKING = [
     Mutation(
         "add a field",
-        {r"pub struct PruneQuery \{": r"\g<0> pub added: bool,"},
+        {
+            r"pub struct PruneQuery \{": r"\g<0> pub added: bool,",
+            r"= PruneQuery \{": r"\g<0> added: false,",
+        },
         "E0063",
         "PruneQuery",
     ),
@@ -114,8 +117,9 @@ def main() -> None:
 
 def check(copy: Path, mutations: list[Mutation]) -> list[tuple[str, str]]:
     """Applies the mutations, and returns each error in frozen-api with the pin that caused it."""
-    # Few crates depend on these two, so checking them again is cheap.
-    files = [*copy.glob("glidefs/src/**/*.rs"), *copy.glob("volume/src/**/*.rs")]
+    # Few crates depend on these, so checking them again is cheap.
+    crates = ("glidefs", "glidefs/client", "volume")
+    files = [file for it in crates for file in copy.glob(f"{it}/src/**/*.rs")]
     for mutation in mutations:
         for pattern, replacement in mutation.edits.items():
             matching = [file for file in files if re.search(pattern, file.read_text())]
