@@ -310,19 +310,26 @@ fn followers_read_while_a_drained_leader_hands_over() {
         play.stage.set_latency(Some(20));
         let leader = play.able().voters().1.unwrap();
         let clusters = play.nodes.values().filter_map(|it| it.cluster.clone());
-        let readers = clusters.map(async |cluster| {
+        let readers = join_all(clusters.map(async |cluster| {
             while [None, Some(leader)].contains(&cluster.voters().1) {
                 cluster.current().await.expect("there is a quorum");
                 sleep(Duration::from_millis(1)).await;
             }
-        });
-        let readers = timeout(Duration::from_secs(60), join_all(readers));
+        }));
         let drain = Command::Drain {
             node: leader,
             is_draining: true,
         };
-        assert!(play.ask(drain).await);
-        readers.await.expect("another node leads");
+        // The simulated store fails some migrations, and only another drain retries them.
+        let drains = async {
+            while play.able().known().look(|it| it.on(leader).count()) > 0 {
+                play.ask(drain.clone()).await;
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+        let both = async { tokio::join!(readers, drains) };
+        let both = timeout(Duration::from_secs(60), both).await;
+        both.expect("another node leads");
     });
 }
 
