@@ -163,10 +163,8 @@ async fn serve(
         tls_clients,
     };
     let mut shard = ShardThreads::start(&config, requests, orders, &Handle::current())?;
-    let ready = tokio::select! {
-        ready = shard.ready() => ready?,
-        signal = signals.next() => stop_at_once(signal),
-    };
+    let started = ready_or_signal(shard.ready(), signals.next()).await;
+    let ready = started.unwrap_or_else(|signal| stop_at_once(signal))?;
     Box::pin(declared).await;
     let cache_watch =
         cache_watch::CacheWatch::new(&settings::cache_folders(&config, host::Host::detect()));
@@ -208,6 +206,18 @@ async fn serve(
     announce_drain(first);
     stop.send_replace(true);
     Box::pin(drained(&config, &control, shard, signals)).await
+}
+
+/// If both have happened, the signal stays pending: clients may already have written, so it must start a drain.
+async fn ready_or_signal<T>(
+    ready: impl Future<Output = T>,
+    signal: impl Future<Output = Received>,
+) -> Result<T, Received> {
+    tokio::select! {
+        biased;
+        ready = ready => Ok(ready),
+        signal = signal => Err(signal),
+    }
 }
 
 /// Returns its URL.
@@ -348,4 +358,26 @@ pub(crate) fn start_logging(settings: &LogSettings) {
     std::panic::set_hook(Box::new(|panic| {
         tracing::error!(%panic, "this is a bug in glidefs: restart the server and report this line; no acknowledged writes are lost");
     }));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::{Received, ready_or_signal};
+
+    const TERMINATE: Received = Received {
+        name: "SIGTERM",
+        exit_code: 143,
+    };
+
+    #[tokio::test]
+    async fn a_signal_aborts_the_start_only_before_the_shards_serve() {
+        let early = ready_or_signal(pending::<()>(), ready(TERMINATE)).await;
+        assert_eq!(early.map_err(|it| it.exit_code), Err(143));
+        // An unbiased `select!` picks a branch at random.
+        for _ in 0..64 {
+            assert!(ready_or_signal(ready(()), ready(TERMINATE)).await.is_ok());
+        }
+    }
 }

@@ -206,7 +206,8 @@ fn remove_root(path: &std::path::Path) -> Result<()> {
 #[test]
 fn a_store_whose_if_match_creates_keys_is_served_with_a_warning() -> Result<()> {
     let mut site = Site::new()?;
-    ensure!(site.server.terminate()?.success(), "a clean stop");
+    let status = site.server.terminate()?;
+    ensure!(status.success(), "{status}\n{}", site.server.log_tail());
     site.s3.faults.set("creates_absent=1")?;
     site.restart()?;
     write_all(&site, "vm", 1)?;
