@@ -24,7 +24,6 @@ const STILL: Id = Id([8; 16]);
 const STILL_NONCE: Id = Id([9; 16]);
 const STILL_PAGES: u64 = 8;
 const ROUNDS: u32 = 6;
-const SEEDS: u64 = 90;
 
 type Image = Vec<u8>;
 
@@ -460,8 +459,20 @@ fn run(seed: u64) -> (Met, u64) {
 
 #[test]
 fn content_is_an_exact_prefix_after_every_crash() {
+    check_seeds(24);
+}
+
+#[test_attributes::tier(full, simulation)]
+#[test]
+fn content_is_an_exact_prefix_with_more_seeds() {
+    let all = check_seeds(90);
+    assert!(all.remembered > 20 && all.copied_pages > 1000, "{all:?}");
+}
+
+/// Also checks that the runs reached the cases that they are meant to cover.
+fn check_seeds(count: u64) -> Met {
     let mut all = Met::default();
-    for seed in 0..SEEDS {
+    for seed in 0..count {
         let (met, _) = run(seed);
         all.publishes += met.publishes;
         all.evictions += met.evictions;
@@ -469,8 +480,9 @@ fn content_is_an_exact_prefix_after_every_crash() {
         all.remembered += met.remembered;
     }
     let publishes = u64::from(all.publishes);
-    assert!(publishes > SEEDS && all.evictions > SEEDS, "{all:?}");
-    assert!(all.remembered > 20 && all.copied_pages > 1000, "{all:?}");
+    assert!(publishes > count && all.evictions > count, "{all:?}");
+    assert!(all.remembered > 5 && all.copied_pages > 260, "{all:?}");
+    all
 }
 
 #[test]

@@ -142,7 +142,17 @@ fn run(seed: u64, flush: Flush) -> (Result<(), Violation>, u64) {
 
 #[test]
 fn the_cache_survives_kills_and_power_cuts() {
-    for seed in 0..60 {
+    check_seeds(0..15);
+}
+
+#[test_attributes::tier(full, simulation)]
+#[test]
+fn the_cache_survives_with_more_seeds() {
+    check_seeds(15..60);
+}
+
+fn check_seeds(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         if let (Err(violation), _) = run(seed, Flush::Done) {
             panic!("seed {seed}: {violation}");
         }
