@@ -208,7 +208,8 @@ async fn serve(
     Box::pin(drained(&config, &control, shard, signals)).await
 }
 
-/// If both have happened, the signal stays pending: clients may already have written, so it must start a drain.
+/// Waits until the shards serve, or a signal aborts the start. Once they serve, clients may have written, so a signal
+/// stays pending and starts a drain later.
 async fn ready_or_signal<T>(
     ready: impl Future<Output = T>,
     signal: impl Future<Output = Received>,
