@@ -6,7 +6,7 @@
 #   spare                like `cold`, but with the default of one spare QEMU process per node, which only `cold` turns off
 #   network              like `spare`, alternating between each function and a copy of it on a network
 #   memory               private memory of an instance after 50 requests
-#   cache                the first start on each of the other nodes; the store is a local directory
+#   cache                the first start on each of the other nodes
 #   zero                 blixardd's memory growth for FUNCTIONS copies of a function at zero; not run by default
 # STARTS is the number of cold and of paused samples, and REQUESTS that of warm ones. Below 100 samples, p99 is the maximum.
 # RUNTIMES selects among native, python and nix. CONTROL is a shell command to run at the end, in a temporary directory.

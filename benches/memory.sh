@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Compares saving by pages with the stream, on an S3 endpoint that adds 30 ms to each request. The guest has 2 GiB.
+# Compares saving by pages with the stream, on an S3 endpoint with cloud latency. The guest has 2 GiB.
 #
 # Run as root: BIN=target/release bash benches/memory.sh
 # Each resume is on a new node, and is timed until the guest has run a command. Nodes without CAP_SYS_PTRACE use the stream.
