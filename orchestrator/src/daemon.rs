@@ -383,7 +383,7 @@ async fn run_agent(config: &Config, data: &Path, node: &Node) {
 }
 
 /// Waits for a leader. The others cannot lead a node whose address has changed, so this also tells them the address.
-async fn find_leader(cluster: &Cluster, place: Option<&Place>) -> Result<(), NodeError> {
+pub(crate) async fn find_leader(cluster: &Cluster, place: Option<&Place>) -> Result<(), NodeError> {
     let mut has_waited = false;
     loop {
         let has_moved = |it: &&Place| cluster.addresses().get(&it.node) != Some(&it.address);
@@ -400,6 +400,10 @@ async fn find_leader(cluster: &Cluster, place: Option<&Place>) -> Result<(), Nod
         match (cluster.wait_for_a_leader().await, cluster.ended()) {
             (Ok(()), _) => return Ok(()),
             (_, Some(why)) => return Err(OpenError::Raft(why).into()),
+            (Err(OpenError::NoLeader), _) if lacks_leader_address(cluster) => {
+                tracing::info!("receiving the cluster's state");
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            }
             (Err(error @ OpenError::NoLeader), _) => {
                 tracing::warn!(%error, "still waiting for a leader");
             }
@@ -407,6 +411,12 @@ async fn find_leader(cluster: &Cluster, place: Option<&Place>) -> Result<(), Nod
         }
         has_waited = true;
     }
+}
+
+/// A new node hears from the leader at once, but learns its address only from the state.
+fn lacks_leader_address(cluster: &Cluster) -> bool {
+    let (_, leader) = cluster.voters();
+    leader.is_some_and(|it| !cluster.addresses().contains_key(&it))
 }
 
 /// Waits for a quorum, and registers this node with its current resources and labels.
@@ -520,10 +530,8 @@ async fn become_member(node: &Node, invitation: Option<Invitation>) -> Result<()
     if !cluster.is_member().await {
         match (&invitation, &place) {
             (Some(invitation), Some(place)) => {
-                let by = cluster.at(invitation.node, &invitation.address)?;
-                let place = serde_json::to_value(place).expect("a document");
-                let asked = by.ask::<()>(hyper::Method::POST, "/cluster/members", Some(&place));
-                asked.await.map_err(JoinError::from)?;
+                let inviter = cluster.at(invitation.node, &invitation.address)?;
+                request_admission(cluster, &inviter, place).await?;
             }
             _ => {
                 let address = node.address.as_deref().unwrap_or_default();
@@ -535,6 +543,21 @@ async fn become_member(node: &Node, invitation: Option<Invitation>) -> Result<()
         identity.write(data)?;
     }
     Ok(())
+}
+
+/// Asks `inviter` to add this node to Raft as a learner.
+pub(crate) async fn request_admission(
+    cluster: &Cluster,
+    inviter: &Client,
+    place: &Place,
+) -> Result<(), JoinError> {
+    let place = serde_json::to_value(place).expect("a document");
+    let request = || inviter.ask::<()>(hyper::Method::POST, "/cluster/members", Some(&place));
+    match request().await {
+        // The response waits for the state transfer, which can outlast the request. A repeated request does not wait.
+        Err(_) if cluster.is_member().await => Ok(request().await?),
+        response => Ok(response?),
+    }
 }
 
 /// The certificate that this node has, gets with its invitation, or creates for a new cluster.

@@ -553,7 +553,7 @@ async fn use_api(cluster: &Cluster, stage: &Stage, reads_old: bool) {
 
 /// Joins the cluster and runs the node's tasks, as `daemon` does.
 async fn work(cluster: &Cluster, here: Here, handles: (Operations, Spares)) {
-    while cluster.wait_for_a_leader().await.is_err() {}
+    while crate::daemon::find_leader(cluster, None).await.is_err() {}
     let join = Command::Join {
         node: here.node,
         name: format!("node-{}", here.node.0).parse().expect("a name"),

@@ -109,6 +109,33 @@ fn a_follower_catches_up_over_a_slow_link() {
     });
 }
 
+/// The partition stands in for the transfer of a large state: the new node knows the leader, and nothing else.
+#[test]
+fn a_node_joins_although_the_state_arrives_after_its_request_timed_out() {
+    check(async |play| {
+        let (node, address) = (NodeId(4), "4".to_owned());
+        play.nodes.insert(node, Node::new(Planted::Nothing));
+        play.start(node).await;
+        let cluster = play.nodes[&node].cluster.clone().expect("it runs");
+        let inviter = cluster.at(NodeId(1), "1").expect("a client");
+        let place = Place { node, address };
+        let admission = crate::daemon::request_admission(&cluster, &inviter, &place);
+        let (admitted, ()) = tokio::join!(admission, async {
+            while !cluster.is_member().await {
+                sleep(Duration::from_millis(1)).await;
+            }
+            play.net.cut(&[node]);
+            sleep(Duration::from_secs(31)).await;
+            assert!(cluster.voters().1.is_some() && cluster.addresses().is_empty());
+            play.net.cut(&[]);
+        });
+        assert_eq!(admitted.map_err(|it| it.to_string()), Ok(()));
+        play.wait(20, &[]).await;
+        let state = cluster.current().await.expect("the node has caught up");
+        assert!(state.look(|it| it.nodes.contains_key(&node)));
+    });
+}
+
 #[test]
 fn vms_fail_over_once_the_maintenance_window_ends() {
     check(async |play| {
