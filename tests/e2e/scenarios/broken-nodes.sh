@@ -117,7 +117,8 @@ check_leftovers() {
     eventually prints '' find n3 -name '*gone*'
     eventually lacks '"gone"' glidefs_of 3 export list --json
     exits 1 grep -rl a-secret-value n3
-    glidefs_of 3 status
+    # The node may still be uploading its copy of the logs. Stranded writes would never leave.
+    eventually glidefs_of 3 status
 }
 
 run_steps "${CHECKS[@]}"
