@@ -7,6 +7,7 @@ mod batch;
 mod cache_reports;
 #[cfg(any(test, feature = "simulation"))]
 mod disk;
+mod handover;
 mod journal;
 mod log;
 mod members;
@@ -56,6 +57,8 @@ const LEADER_CHANGED: &str = "the leader changed during the request";
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(15);
 /// How long a request waits for an election to finish.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
+/// How long a command that cannot be repeated waits for the former leader, which forwards it after a handover.
+const FORMER_LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long to wait for this node to catch up with the leader.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -301,7 +304,11 @@ impl Cluster {
             let body = serde_json::to_value(&request).expect("a document");
             let leader = self.leader(&to)?;
             let asked = leader.ask(hyper::Method::POST, "/cluster/propose", Some(&body));
-            match self.unless_replaced(&to, Box::pin(asked)).await {
+            let grace = match request.id {
+                Some(_) => Duration::ZERO,
+                None => FORMER_LEADER_WAIT_MAX,
+            };
+            match self.unless_replaced(&to, grace, Box::pin(asked)).await {
                 Some(outcome) => return Ok(outcome?),
                 // The old leader may have committed it, so only a request with an ID can be repeated.
                 None if request.id.is_some() && began.elapsed() < LEADER_WAIT_MAX => {}
@@ -330,7 +337,8 @@ impl Cluster {
             }
             let leader = self.leader(&to)?;
             let index = leader.ask(hyper::Method::GET, "/cluster/index", None);
-            let index: Option<u64> = match self.unless_replaced(&to, Box::pin(index)).await {
+            let index = self.unless_replaced(&to, Duration::ZERO, Box::pin(index));
+            let index: Option<u64> = match index.await {
                 // A leader that has just handed over refuses, although the cluster has a quorum.
                 Some(Err(_)) if may_confirm_again(began).await => continue,
                 Some(index) => index?,
@@ -347,10 +355,11 @@ impl Cluster {
         }
     }
 
-    /// Gives a forwarded request up when another node becomes the leader. A host that is off would never respond.
+    /// Gives a forwarded request up `grace` after another node becomes the leader. A host that is off would never respond.
     async fn unless_replaced<T>(
         &self,
         leader: &ForwardToLeader<NodeId, BasicNode>,
+        grace: Duration,
         request: impl Future<Output = Result<T, ClientError>>,
     ) -> Option<Result<T, ClientError>> {
         let request = async {
@@ -364,10 +373,12 @@ impl Cluster {
         // The metrics can lag behind the response that named the leader.
         let known = metrics.borrow().current_leader;
         let replaced = async {
-            metrics
+            let is_replaced = metrics
                 .wait_for(|it| ![None, known, leader.leader_id].contains(&it.current_leader))
                 .await
-                .is_ok()
+                .is_ok();
+            tokio::time::sleep(grace).await;
+            is_replaced
         };
         tokio::select! {
             biased;

@@ -111,6 +111,7 @@ pub fn raft_routes(cluster: &Cluster) -> Router {
         .route("/cluster/address", post(readdress))
         .route("/cluster/voters", post(seat))
         .route("/cluster/dismiss", post(dismiss))
+        .route("/cluster/pause", post(pause_writes))
         .merge(raft.layer(DefaultBodyLimit::max(MESSAGE_BYTES_MAX)))
         .with_state(cluster.clone())
 }
@@ -167,6 +168,10 @@ async fn back_up(node: State<Node>, Json(request): Json<VmBackup>) -> Reply<u64>
 
 async fn seat(State(cluster): State<Cluster>, Json(who): Json<NodeId>) -> Reply<()> {
     Ok(Json(cluster.seat(who).await?))
+}
+
+async fn pause_writes(State(cluster): State<Cluster>) -> Reply<Option<u64>> {
+    Ok(Json(cluster.pause_writes().await?))
 }
 
 async fn dismiss(State(cluster): State<Cluster>, Json(who): Json<NodeId>) -> Reply<()> {

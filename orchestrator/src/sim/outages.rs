@@ -360,6 +360,43 @@ fn followers_read_while_a_drained_leader_hands_over() {
     });
 }
 
+/// An entry is always in flight, so the successor's log lags unless the leader pauses.
+#[test]
+fn a_drained_leader_hands_over_under_constant_writes() {
+    check(async |play| {
+        let node = play.able().voters().1.unwrap();
+        for number in 0..MACHINES {
+            assert!(play.ask(want(machine(number).name, Wanted::Stopped)).await);
+        }
+        play.wait(30, &[]).await;
+        let is_draining = true;
+        let drain = Command::Drain { node, is_draining };
+        let deadline = Instant::now() + Duration::from_secs(3);
+        let clusters = play.nodes.values().filter_map(|it| it.cluster.clone());
+        join_all(clusters.map(async |cluster| {
+            while [None, Some(node)].contains(&cluster.voters().1) {
+                let written = timeout(Duration::from_secs(1), cluster.ask(None, drain.clone()));
+                written.await.expect("a short wait").expect("written");
+                assert!(Instant::now() < deadline, "the drained node still leads");
+            }
+        }))
+        .await;
+    });
+}
+
+#[test]
+fn a_paused_leader_writes_again_if_no_successor_campaigns() {
+    check(async |play| {
+        let node = play.able().voters().1.unwrap();
+        let leader = play.nodes[&node].cluster.clone().expect("it runs");
+        leader.pause_writes().await.expect("paused");
+        let began = Instant::now();
+        assert!(play.ask(want(machine(0).name, Wanted::Running)).await);
+        assert_eq!(began.elapsed().as_secs(), 2);
+        assert_eq!(leader.voters().1, Some(node));
+    });
+}
+
 #[test]
 fn a_drained_leader_hands_over_and_its_shutdown_interrupts_nothing() {
     let (wrong, _) = play_script(0, Planted::Nothing, async |play| {

@@ -8,7 +8,7 @@ use blixard_api::model::NodeId;
 use openraft::Raft;
 use openraft::error::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::Types;
 use orchestrator_state::{AutomationChange, Change, Entry, Outcome, State};
@@ -18,7 +18,7 @@ const BATCH_MAX: usize = 256;
 /// Queued commands; further callers block.
 const QUEUE_MAX: usize = 4096;
 /// Entries in flight. The next batch fills while an entry is written.
-const ENTRIES_MAX: usize = 2;
+const ENTRIES_MAX: u32 = 2;
 
 /// A write may never complete if the leader steps down and receives a snapshot in place of the entry.
 const WRITE_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -59,32 +59,44 @@ type Answer = oneshot::Sender<Result<Outcome, Refusal>>;
 
 /// The queue of commands to append.
 #[derive(Clone)]
-pub(super) struct Batches(mpsc::Sender<(Entry, Answer)>);
+pub(super) struct Batches {
+    queue: mpsc::Sender<(Entry, Answer)>,
+    /// Each entry in flight holds a permit.
+    room: Arc<Semaphore>,
+}
 
 impl Batches {
     /// Spawns the writer task, which runs until the last clone is dropped.
     pub(super) fn new(raft: Raft<Types>) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
-        tokio::spawn(write(raft, waiting));
-        Self(queue)
+        let room = Arc::new(Semaphore::new(ENTRIES_MAX as usize));
+        tokio::spawn(write(raft, waiting, Arc::clone(&room)));
+        Self { queue, room }
+    }
+
+    /// Waits for the entries in flight, and holds later ones back until the permit is dropped.
+    pub(super) async fn pause(&self) -> OwnedSemaphorePermit {
+        let all = Arc::clone(&self.room).acquire_many_owned(ENTRIES_MAX).await;
+        all.expect("nobody closes it")
     }
 
     /// Returns the command's outcome, or `None` if it is unknown because Raft stopped or the write timed out.
     pub(super) async fn write(&self, request: Entry) -> Option<Result<Outcome, Refusal>> {
         let (answer, answered) = oneshot::channel();
-        self.0.send((request, answer)).await.ok()?;
+        self.queue.send((request, answer)).await.ok()?;
         answered.await.ok()
     }
 }
 
-async fn write(raft: Raft<Types>, mut waiting: mpsc::Receiver<(Entry, Answer)>) {
-    let room = Arc::new(Semaphore::new(ENTRIES_MAX));
-    loop {
+async fn write(
+    raft: Raft<Types>,
+    mut waiting: mpsc::Receiver<(Entry, Answer)>,
+    room: Arc<Semaphore>,
+) {
+    while let Some(first) = waiting.recv().await {
         let place = Arc::clone(&room).acquire_owned().await;
-        let mut batch = Vec::new();
-        if waiting.recv_many(&mut batch, BATCH_MAX).await == 0 {
-            return;
-        }
+        let mut batch = vec![first];
+        batch.extend(std::iter::from_fn(|| waiting.try_recv().ok()).take(BATCH_MAX - 1));
         let raft = raft.clone();
         tokio::spawn(async move {
             let (requests, answers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();

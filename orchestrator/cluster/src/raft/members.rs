@@ -18,8 +18,6 @@ use orchestrator_state::State;
 
 /// Further nodes stay learners: a larger quorum is slower and no safer in practice.
 const VOTERS_MAX: usize = 5;
-/// After these, the ordinary election timeout takes over.
-const CAMPAIGN_ROUNDS_MAX: usize = 8;
 const PROBE_WAIT_MAX: Duration = Duration::from_secs(1);
 const ANNOUNCE_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -106,38 +104,6 @@ impl Cluster {
         let done = self.raft.change_membership(nobody_more, true).await;
         done.map(drop)
             .map_err(|error| AskError::unavailable(&error))
-    }
-
-    /// Whether this node should replace a leader that is drained, and so may be shut down at any moment.
-    pub fn is_successor(&self) -> bool {
-        let (voters, leader) = self.voters();
-        self.replica.look(|state| {
-            let is_drained = |id: &NodeId| {
-                state.nodes.get(id).is_some_and(|it| it.is_draining)
-                    && state.on(*id).next().is_none()
-            };
-            let is_fit = |id: &NodeId| {
-                state
-                    .nodes
-                    .get(id)
-                    .is_some_and(|it| !it.is_draining && !it.is_lost && it.maintenance_s.is_none())
-            };
-            leader.as_ref().is_some_and(is_drained)
-                && voters.into_iter().find(is_fit) == Some(self.me)
-        })
-    }
-
-    /// Starts elections until there is a leader again. The first only makes the leader step down, because voters refuse
-    /// candidates while they hear from a leader.
-    pub async fn campaign(&self) {
-        let pause = Duration::from_millis(2 * self.raft.config().heartbeat_interval);
-        for _ in 0..CAMPAIGN_ROUNDS_MAX {
-            self.raft.trigger().elect().await.ok();
-            tokio::time::sleep(pause).await;
-            if self.voters().1.is_some() {
-                return;
-            }
-        }
     }
 
     /// The voters and the current leader.
