@@ -11,6 +11,7 @@ build_counter_image() {
     cc -m32 -march=i686 -Os -Wall -Werror -ffreestanding -fno-pic -fno-stack-protector -fcf-protection=none \
         -fno-asynchronous-unwind-tables -fno-reorder-functions -nostdlib -static \
         -Wl,-N,-Ttext=0x7c00,-Tbss=0x10000,--oformat=binary,--build-id=none -o "$1" "$source/boot.s" "$source/main.c"
+    (($(stat -c %s "$1") <= 10 * 512)) || { echo 'the counter guest is larger than boot.s loads' >&2 && return 1; }
     chmod 644 "$1"
     truncate -s 1M "$1"
 }
@@ -30,9 +31,11 @@ create_counter() {
 
 # counter_lines VM [KINDS]: prints the lines of those kinds as `KIND BOOT A B`, with A and B in decimal.
 # It reads the console logs of all nodes, the most recently written one last, so it needs no quorum.
+# With CONSOLE_NODE=N, this function and those below read only the log of node N.
 counter_lines() {
     local kind boot first second
-    find "$WORK"/n*/logs -name "$1.log" -printf '%T@ %p\n' | sort -n | cut -d ' ' -f 2- |
+    # shellcheck disable=SC2086 # The default is a pattern.
+    find "$WORK"/n${CONSOLE_NODE:-*}/logs -name "$1.log" -printf '%T@ %p\n' | sort -n | cut -d ' ' -f 2- |
         { xargs -r grep -ahoE "@[${2:-BTDME}]( [0-9A-F]{8}){3}" || true; } |
         while read -r kind boot first second; do echo "${kind#@} $boot $((16#$first)) $((16#$second))"; done
 }
@@ -47,6 +50,18 @@ boot_count() { counter_lines "$1" B | tail -n 1 | cut -d ' ' -f 3 | grep .; }
 # await_count VM [WRITES]: waits until the guest has reported one more flushed write, or that many.
 await_count() { eventually has_counted "$1" $(($(counter_lines "$1" T | wc -l) + ${2:-1})); }
 has_counted() { (($(counter_lines "$1" T | wc -l) >= $2)) || fail "$1 has not reported $2 writes"; }
+
+# await_reboot VM BOOT: waits until another boot than this one has flushed a write.
+await_reboot() { eventually has_rebooted "$@"; }
+has_rebooted() { counter_lines "$1" T | tail -n 1 | grep -v "^T $2 " || fail "no boot of $1 has written after $2"; }
+
+# booted_with VM LOWEST [HIGHEST]: the last boot found a count in this range. By default, HIGHEST allows for one write that
+# the guest had not reported yet.
+booted_with() {
+    local found highest=${3:-$(($2 + 1))}
+    found=$(boot_count "$1")
+    (($2 <= found && found <= highest)) || fail "$1 booted with the count $found instead of $2 to $highest"
+}
 
 # counter_is_consistent VM: no console shows an I/O error, a changed disk, stale memory, disks from different instants or
 # two copies of one boot. A boot may have found an earlier count, as after a restore or a failover that may lose writes.

@@ -1,6 +1,8 @@
 # The boot sector of the counter guest. It loads main.c from the first disk, and calls it in 32-bit protected mode.
 # The BIOS loads this sector at 0x7c00, and the rest of the image follows it in memory.
-        .set PROGRAM_SECTORS, 14
+# The image is also a Multiboot kernel, so it can be given to `--kernel`.
+        .set PROGRAM_SECTORS, 8
+        .set HAS_ADDRESSES, 1 << 16
 
         .text
         .code16
@@ -22,6 +24,10 @@ _start: xor %ax, %ax
         ljmp $8, $protected
 
         .code32
+multiboot:
+        lgdt gdt_register
+        ljmp $8, $protected
+
 protected:
         mov $16, %eax
         mov %eax, %ds
@@ -43,6 +49,11 @@ timer:  push %eax
         out %al, $0x20
         pop %eax
         iret
+
+        .balign 4
+multiboot_header:
+        .long 0x1badb002, HAS_ADDRESSES, -(0x1badb002 + HAS_ADDRESSES)
+        .long multiboot_header, _start, program + PROGRAM_SECTORS * 512, 0, multiboot
 
 read_request:
         .word 16, PROGRAM_SECTORS       # The size of this request, and the number of sectors.

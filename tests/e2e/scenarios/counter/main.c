@@ -11,7 +11,8 @@
 //   E   A disk request has failed.
 //
 // The count is the first 32-bit word of sector 1. The guest has its own virtio driver, because the BIOS sends no flush
-// and spins while it waits for a disk. It obeys the power button, and has no guest agent and no network.
+// and spins while it waits for a disk. It has no guest agent and no network. When the power button is pressed, it
+// counts once more, prints `power off` and powers off.
 #include <stdbool.h>
 #include <stdint.h>
 
@@ -54,6 +55,10 @@ static void wait_for_tick(void) { __asm__ volatile("sti; hlt; cli" : : : "memory
 static void print_hex(uint32_t value) {
     out8(SERIAL, ' ');
     for (int shift = 28; shift >= 0; shift -= 4) out8(SERIAL, "0123456789ABCDEF"[value >> shift & 15]);
+}
+
+static void print(const char *text) {
+    while (*text) out8(SERIAL, *text++);
 }
 
 static void report(char kind) {
@@ -129,14 +134,21 @@ static bool memory_holds(uint32_t count) {
     return true;
 }
 
-static void sleep_or_power_off(void) {
-    for (unsigned tick = 0; tick < TICKS_PER_SECOND; tick++) {
-        if (in16(PM_STATUS) & POWER_BUTTON) {
-            out16(PM_CONTROL, POWER_OFF);
-            for (;;) wait_for_tick();
-        }
-        wait_for_tick();
-    }
+static bool is_button_pressed(void) { return in16(PM_STATUS) & POWER_BUTTON; }
+
+static void sleep_a_second(void) {
+    for (unsigned tick = 0; tick < TICKS_PER_SECOND && !is_button_pressed(); tick++) wait_for_tick();
+}
+
+static void power_off(void) {
+    print("power off\n");
+    out16(PM_CONTROL, POWER_OFF);
+    for (;;) wait_for_tick();
+}
+
+static void wait_after_error(void) {
+    sleep_a_second();
+    if (is_button_pressed()) power_off();
 }
 
 static void start_timer(void) {
@@ -151,18 +163,20 @@ void main(void) {
     __asm__ volatile("rdrand %0" : "=r"(boot_id) : : "cc");
     start_timer();
     find_disks();
-    while (!read_disks()) sleep_or_power_off();
+    while (!read_disks()) wait_after_error();
     report('B');
 
     uint32_t count = disks[0].sector[0];
     // Without this, a second crash could leave the first disk two ahead.
     if (disks[disk_count - 1].sector[0] != count)
-        while (!write_disks(count)) sleep_or_power_off();
+        while (!write_disks(count)) wait_after_error();
     for (;;) {
+        bool is_last = is_button_pressed();
         stamp_memory(++count);
-        while (!write_disks(count)) sleep_or_power_off();
+        while (!write_disks(count)) wait_after_error();
         report('T');
-        sleep_or_power_off();
+        if (is_last) power_off();
+        sleep_a_second();
         if (read_disks() && (disks[0].sector[0] != count || disks[disk_count - 1].sector[0] != count)) report('D');
         if (!memory_holds(count)) report('M');
     }
