@@ -6,6 +6,8 @@
 . "$(dirname "$0")/cluster.sh"
 # shellcheck source=tests/e2e/scenarios/oci.sh
 . "$SCENARIOS/oci.sh"
+# shellcheck source=tests/e2e/scenarios/pebble.sh
+. "$SCENARIOS/pebble.sh"
 PATIENCE=300
 GUIDE=$SOURCE/docs/guides/web-application.md
 POSTGRES=$(dirname "$(printf '%s\n' /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)")
@@ -42,14 +44,6 @@ END
     done
 }
 
-# start_authority PORT SECONDS: its certificates are valid this long. Its root is added to roots.crt.
-start_authority() {
-    jq -n "{pebble: {listenAddress: \"192.0.2.254:$1\", managementListenAddress: \"192.0.2.254:$(($1 + 1))\", certificate: \"pebble.crt\",
-        privateKey: \"pebble.key\", httpPort: 80, tlsPort: 443, certificateValidityPeriod: $2}}" >"pebble-$1.json"
-    PEBBLE_VA_NOSLEEP=1 pebble -config "pebble-$1.json" -dnsserver 127.0.0.1:8053 &>"pebble-$1.log" &
-    eventually curl -fsS --cacert pebble.crt -o "root-$1.crt" "https://192.0.2.254:$(($1 + 1))/roots/0"
-}
-
 # Writes the guide's files, and prints its commands. After each `text` block comes a check that the last output had it.
 guide_script() {
     awk -v registry=127.0.0.1:5000/ '
@@ -61,16 +55,12 @@ guide_script() {
         kind == "text" { print "grep -qF \047" $0 "\047 output" }' "$GUIDE"
 }
 
-served() { openssl s_client -connect "192.0.2.$1:443" -servername shop.example.com </dev/null 2>/dev/null | openssl x509 -noout -serial; }
 orders() { grep -c 'Added order' pebble-14000.log; }
 
 push_images
-openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=pebble -addext subjectAltName=IP:192.0.2.254 \
-    -addext basicConstraints=critical,CA:false -keyout pebble.key -out pebble.crt 2>/dev/null
-pebble-challtestsrv -defaultIPv4 192.0.2.2 -defaultIPv6 '' -dns01 127.0.0.1:8053 -http01 '' -https01 '' -tlsalpn01 '' -management 127.0.0.1:8055 &>dns.log &
 start_authority 14000 3600
 start_authority 15000 150
-NODE_CONFIG="acme = { directory = \"https://192.0.2.254:14000/dir\", ca_file = \"$WORK/pebble.crt\" }" start_cluster 2
+NODE_CONFIG=$(acme_config 14000) start_cluster 2
 printf '%s\n' 'resolve = shop.example.com:80:192.0.2.1' 'resolve = shop.example.com:443:192.0.2.1' "cacert = $WORK/root-14000.crt" >.curlrc
 
 step 'the guide'

@@ -1,0 +1,43 @@
+#!/usr/bin/env bash
+# An ingress route on two nodes gets a certificate from Pebble, and keeps it through a power cut. A failed order is reported.
+# Orders are at least two minutes apart, so renewals are left to web-application.sh.
+# shellcheck source=tests/e2e/scenarios/cluster.sh
+. "$(dirname "$0")/cluster.sh"
+# shellcheck source=tests/e2e/scenarios/pebble.sh
+. "$SCENARIOS/pebble.sh"
+
+# request N: a client that trusts only the authority reaches the route on node N. The route's service has no VM.
+request() {
+    refuses 'has no healthy VM' curl -sS -m 60 --fail-with-body --cacert root-14000.crt --resolve "shop.example.com:443:192.0.2.$1" \
+        https://shop.example.com/
+}
+
+start_authority 14000 86400
+# Only node 1 can order, and the authority connects to node 2. So the challenge and the certificate must each cross the cluster.
+NODE_CONFIG=$(acme_config 14000) start_cluster 1
+join_node 2
+blixard service create web -l app=web -p 80
+
+step 'both nodes serve the certificate'
+blixard ingress create shop --host shop.example.com --service web --acme
+for node in 1 2; do eventually request "$node"; done
+serial=$(served 1)
+prints "$serial" served 2
+
+step 'a failed validation is reported'
+blixard ingress create nowhere --host nowhere.example.com --listen 8443 --service web --acme
+eventually json_matches 'any(.[]; .check == "certificates" and (.advice | test("nowhere.*ACME order failed.*port 443")))' \
+    sh -c 'blixard --json doctor || true'
+
+step 'the certificate survives a power cut of both nodes, without the authority'
+kill "$AUTHORITY"
+for node in 1 2; do kill_node "$node"; done
+# A start returns when the cluster has a quorum.
+eventually start_node 2 &
+eventually start_node 1
+wait $!
+for node in 1 2; do
+    eventually request "$node"
+    prints "$serial" served "$node"
+done
+step passed
