@@ -11,7 +11,7 @@ build_counter_image() {
     cc -m32 -march=i686 -Os -Wall -Werror -ffreestanding -fno-pic -fno-stack-protector -fcf-protection=none \
         -fno-asynchronous-unwind-tables -fno-reorder-functions -nostdlib -static \
         -Wl,-N,-Ttext=0x7c00,-Tbss=0x10000,--oformat=binary,--build-id=none -o "$1" "$source/boot.s" "$source/main.c"
-    (($(stat -c %s "$1") <= 10 * 512)) || { echo 'the counter guest is larger than boot.s loads' >&2 && return 1; }
+    (($(stat -c %s "$1") <= 9 * 512)) || { echo 'the counter guest is larger than boot.s loads' >&2 && return 1; }
     chmod 644 "$1"
     truncate -s 1M "$1"
 }

@@ -58,7 +58,7 @@ multiboot_header:
 read_request:
         .word 16, PROGRAM_SECTORS       # The size of this request, and the number of sectors.
         .word program, 0                # The offset and segment to read to.
-        .quad 2                         # The first sector.
+        .quad 1                         # The first sector.
 
 gdt:    .quad 0, 0x00cf9a000000ffff, 0x00cf92000000ffff     # Flat code and data segments.
 gdt_register:
@@ -75,7 +75,6 @@ idt_register:
 
         .org 510
         .word 0xaa55
-        .org 1024                       # Sector 1 holds the count.
 program:
 
         .section .note.GNU-stack, "", @progbits

@@ -10,13 +10,14 @@
 //   M   A page of memory does not hold that count.
 //   E   A disk request has failed.
 //
-// The count is the first 32-bit word of sector 1. The guest has its own virtio driver, because the BIOS sends no flush
-// and spins while it waits for a disk. It has no guest agent and no network. When the power button is pressed, it
-// counts once more, prints `power off` and powers off.
+// The count is the 32-bit word at offset 8192. The guest writes the whole page, because GlideFS would need the store to read
+// a partly written one back. It has its own virtio driver, because the BIOS sends no flush and spins while it waits for a disk.
+//
+// It has no guest agent and no network. When the power button is pressed, it counts once more, prints `power off` and powers off.
 #include <stdbool.h>
 #include <stdint.h>
 
-enum { DISKS_MAX = 2, COUNT_SECTOR = 1, TICKS_PER_SECOND = 40, PAGE = 4096 };
+enum { DISKS_MAX = 2, COUNT_SECTOR = 16, TICKS_PER_SECOND = 40, PAGE = 4096 };
 // The pages that hold the count. They need a VM with 32 MiB.
 enum { STAMPS_START = 8 << 20, STAMPS_END = 24 << 20, STAMP_STRIDE = 512 << 10 };
 
@@ -37,7 +38,7 @@ struct ring { uint16_t flags, index; };
 struct disk {
     _Alignas(PAGE) volatile struct descriptor queue[2 * QUEUE_SIZE_MAX];
     volatile struct ring *available, *used;
-    volatile uint32_t sector[128];
+    volatile uint32_t page[PAGE / 4];
     uint16_t port;
 };
 
@@ -65,8 +66,8 @@ static void report(char kind) {
     out8(SERIAL, '@');
     out8(SERIAL, kind);
     print_hex(boot_id);
-    print_hex(disks[0].sector[0]);
-    print_hex(disks[disk_count - 1].sector[0]);
+    print_hex(disks[0].page[0]);
+    print_hex(disks[disk_count - 1].page[0]);
     out8(SERIAL, '\n');
 }
 
@@ -101,7 +102,7 @@ static bool request(struct disk *disk, enum operation operation) {
     volatile uint8_t status = 0xff;
     uint16_t data_flags = operation == READ ? HAS_NEXT | DEVICE_WRITES : HAS_NEXT;
     disk->queue[0] = (struct descriptor){(uintptr_t)&header, sizeof header, HAS_NEXT, operation == FLUSH ? 2 : 1};
-    disk->queue[1] = (struct descriptor){(uintptr_t)disk->sector, sizeof disk->sector, data_flags, 2};
+    disk->queue[1] = (struct descriptor){(uintptr_t)disk->page, sizeof disk->page, data_flags, 2};
     disk->queue[2] = (struct descriptor){(uintptr_t)&status, sizeof status, DEVICE_WRITES, 0};
     disk->available->index++;
     out16(disk->port + QUEUE_NOTIFY, 0);
@@ -118,7 +119,7 @@ static bool read_disks(void) {
 
 static bool write_disks(uint32_t count) {
     for (unsigned i = 0; i < disk_count; i++) {
-        disks[i].sector[0] = count;
+        disks[i].page[0] = count;
         if (!request(&disks[i], WRITE) || !request(&disks[i], FLUSH)) return false;
     }
     return true;
@@ -166,9 +167,9 @@ void main(void) {
     while (!read_disks()) wait_after_error();
     report('B');
 
-    uint32_t count = disks[0].sector[0];
+    uint32_t count = disks[0].page[0];
     // Without this, a second crash could leave the first disk two ahead.
-    if (disks[disk_count - 1].sector[0] != count)
+    if (disks[disk_count - 1].page[0] != count)
         while (!write_disks(count)) wait_after_error();
     for (;;) {
         bool is_last = is_button_pressed();
@@ -177,7 +178,7 @@ void main(void) {
         report('T');
         if (is_last) power_off();
         sleep_a_second();
-        if (read_disks() && (disks[0].sector[0] != count || disks[disk_count - 1].sector[0] != count)) report('D');
+        if (read_disks() && (disks[0].page[0] != count || disks[disk_count - 1].page[0] != count)) report('D');
         if (!memory_holds(count)) report('M');
     }
 }
