@@ -1,0 +1,34 @@
+"""The faults that Blixard is known to have. Their checks are off unless asked for.
+
+Delete an entry, and its uses, with the fix. Most only keep a finding from failing the
+round. With `lost-update`, the clients avoid the fault, whose effects spread too far.
+"""
+
+KNOWN_FAULTS = {
+    "lost-update": "of two concurrent changes to a VM's definition, one can vanish",
+    "needless-refusal": "a command can fail beside one that does not conflict with it",
+    "fork-snapshot": "a disturbed fork leaves its temporary snapshot on the source",
+    "disturbed-backup": "a backup run fails if a VM or volume changes meanwhile",
+    "interrupted-backup": "a backup whose run met a fault is listed but may not restore",
+    "split-backup": "a backup can stay listed after some of its disks have expired",
+}
+
+turned_on = set()
+
+
+def parse(text):
+    names = set(KNOWN_FAULTS if text == "all" else text.split(","))
+    if not names <= KNOWN_FAULTS.keys():
+        raise ValueError(text)
+    return names
+
+
+def turn_on(names):
+    turned_on.update(names)
+    for name in filter(is_off, KNOWN_FAULTS):
+        print(f"Not checked: {name}: {KNOWN_FAULTS[name]}", flush=True)
+
+
+def is_off(name):
+    assert name in KNOWN_FAULTS, name
+    return name not in turned_on
