@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `store` durability on a slow store, and the class `durable` on top of it. The arguments name the checks to run.
+# `store` durability on a slow store. The arguments name the checks to run. durable.sh covers Blixard's class on top of it.
 # The check `released` needs RELEASED, the path of the `glidefs` of release 0.3.0.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
@@ -87,32 +87,6 @@ check_released() {
     nbd 3 small 'assert h.pread(4096, 0) == page(1)'
     destroy 2
     destroy 3
-}
-
-check_class() {
-    local node
-    start_cluster 3
-    blixard vm create db --image base --memory 128 --storage-class durable --failover lossless
-    blixard volume create data --size 16M --class durable
-    blixard volume create copy --size 16M --from data
-    json_matches 'length == 3 and all(.class == "replicated" and .pool == "store")' blixard --json volume list
-    blixard volume move copy --class glidefs
-    refuses 'takes no pool' blixard volume create other --class durable --pool fast
-    refuses 'Ceph' blixard volume create other --class replicated
-
-    blixard vm create other --image base --storage-class durable --no-wait
-    blixard vm update other --storage-class glidefs --restart
-    json_matches 'tostring | contains("storage_pool") | not' blixard --json vm show other
-    blixard vm delete other --purge
-
-    eventually guest db true
-    write_records db 1 10
-    node=$(home db)
-    ask "$(others "$node" | head -n 1)"
-    power_off "$node"
-    rm -r "n$node/cache"
-    eventually differs "$node" home db
-    eventually has_records db 10
 }
 
 start_s3

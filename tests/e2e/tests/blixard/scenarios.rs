@@ -44,14 +44,14 @@ fn a_scenario_fails_visibly() -> Result<()> {
 }
 
 #[tier(standard)]
-#[requires(cluster)]
+#[requires(cluster, "cc")]
 #[test]
 fn a_node_runs_many_small_vms() -> Result<()> {
     run("density", &["24"])
 }
 
 #[tier(full, memory)]
-#[requires(cluster)]
+#[requires(cluster, "cc")]
 #[test]
 fn a_node_runs_two_hundred_small_vms() -> Result<()> {
     run("density", &["200"])
@@ -322,11 +322,11 @@ fn store_durability_holds_through_faults_and_other_features() -> Result<()> {
     run("store-durability-faults", &[])
 }
 
-#[tier(full, recovery)]
-#[requires(cluster)]
+#[tier(standard)]
+#[requires(cluster, "cc")]
 #[test]
 fn a_durable_vm_fails_over_without_losing_a_write() -> Result<()> {
-    run("store-durability", &["class"])
+    run("durable", &[])
 }
 
 #[tier(standard)]
@@ -386,7 +386,16 @@ fn the_dashboard_works_in_chromium() -> Result<()> {
 }
 
 #[tier(standard)]
-#[requires(cluster, "prometheus", "promtool", "ceph-osd", "git", "nix", "openssl")]
+#[requires(
+    cluster,
+    "cc",
+    "prometheus",
+    "promtool",
+    "ceph-osd",
+    "git",
+    "nix",
+    "openssl"
+)]
 #[test]
 fn prometheus_scrapes_the_nodes_and_alerts() -> Result<()> {
     run("monitoring", &[])
@@ -406,8 +415,8 @@ fn a_git_push_rolls_a_deployment_without_a_failed_request() -> Result<()> {
     run("gitops", &[])
 }
 
-#[tier(full, recovery)]
-#[requires(cluster)]
+#[tier(standard)]
+#[requires(cluster, "cc")]
 #[test]
 fn a_backup_restores_a_vm_on_a_new_cluster() -> Result<()> {
     run("backup", &[])
@@ -421,14 +430,28 @@ fn a_cluster_is_restored_from_a_second_store() -> Result<()> {
 }
 
 #[tier(standard)]
-#[requires(cluster)]
+#[requires(cluster, "cc")]
 #[test]
 fn a_failover_follows_the_policy_and_keeps_the_writes_it_leaves() -> Result<()> {
-    run("failover", &["short"])
+    run("failover", &["lossless"])
+}
+
+#[tier(standard)]
+#[requires(cluster, "cc")]
+#[test]
+fn by_default_a_vm_fails_over_by_itself_and_never_runs_twice() -> Result<()> {
+    run("failover", &["auto"])
+}
+
+#[tier(standard)]
+#[requires(cluster, "cc")]
+#[test]
+fn without_a_quorum_a_vm_runs_while_the_store_confirms_it() -> Result<()> {
+    run("quorum", &[])
 }
 
 #[tier(full, faults)]
-#[requires(cluster)]
+#[requires(cluster, "cc")]
 #[test]
 fn vms_keep_their_writes_through_power_cuts_and_store_outages() -> Result<()> {
     run("failover", &[])
@@ -449,7 +472,7 @@ fn vms_start_although_network_commands_time_out() -> Result<()> {
 }
 
 #[tier(standard)]
-#[requires(cluster)]
+#[requires(cluster, "cc")]
 #[test]
 fn deleted_vms_return_from_the_trash_and_from_backups() -> Result<()> {
     run("undo", &[])
