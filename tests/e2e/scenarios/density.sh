@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# One node forks, suspends, resumes and deletes many small VMs, beside a Linux guest that keeps its data.
+# One node forks, suspends, resumes and deletes many small VMs, beside a guest that keeps writing.
 # The argument is their number, at most 100 for each CPU. CLIENTS sets how many commands run at once.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
+# shellcheck source=tests/e2e/scenarios/counter.sh
+. "$SCENARIOS/counter.sh"
 COUNT=${1:?give the number of VMs}
 
 # for_each_fork ARGUMENT...: runs `blixard vm ARGUMENT... NAME`.
@@ -15,15 +17,15 @@ has_running() {
 start_cluster 1
 import_halt_image
 blixard vm create source --image halt --memory 32
-blixard vm create linux --image base --memory 128
-eventually write_records linux 1 5
-booted=$(boot_id linux)
+import_counter_image
+create_counter writer
+booted=$(last_boot writer)
 blixard vm snapshot create source halted --with-memory
 
 step 'fork'
 for_each_fork fork --snapshot halted --with-memory source
 has_running "$COUNT"
-write_records linux 6 10
+await_count writer 2
 
 step 'suspend'
 for_each_fork suspend
@@ -37,6 +39,7 @@ exits 1 grep 'booting instead' n1/blixardd.log
 step 'delete'
 for_each_fork delete --purge
 has_running 2
-prints "$booted" boot_id linux
-has_records linux 10
+await_count writer 2
+prints "$booted" last_boot writer
+counter_lost_nothing writer
 step "passed with $(s3_counts)"

@@ -6,6 +6,8 @@
 . "$(dirname "$0")/cluster.sh"
 # shellcheck source=tests/e2e/scenarios/ceph.sh
 . "$SCENARIOS/ceph.sh"
+# shellcheck source=tests/e2e/scenarios/counter.sh
+. "$SCENARIOS/counter.sh"
 DOCS="$SOURCE/docs"
 GUIDE="$DOCS/guides/monitoring.md" RULES="$DOCS/alerts/blixard.yml" PANELS="$DOCS/dashboards/blixard.json"
 NODE_CONFIG='api.listen = "0.0.0.0:8443"
@@ -44,11 +46,11 @@ blixard doctor >/dev/null
 step 'a VM wakes and migrates'
 # Only a VM on a named network has network series.
 blixard network create app
-blixard vm create web --image base --memory 128 --network app
-eventually guest web true
+import_counter_image
+create_counter web --network app
 blixard vm sleep web
 blixard vm start web
-eventually guest web true
+await_count web
 blixard vm migrate web
 blixard backup create nightly
 blixard backup run nightly
@@ -70,7 +72,7 @@ cat >repository/app.toml <<'END'
 [[deployment]]
 name = "shop"
 replicas = 0
-template = { image = "base", health.port = 80 }
+template = { image = "counter", health.port = 80 }
 END
 git -C repository add app.toml
 git -C repository -c user.name=test -c user.email=test@example.com commit -qm 'Add a deployment'

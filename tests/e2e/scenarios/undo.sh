@@ -2,25 +2,36 @@
 # Mistakes can be undone: the trash, backups of deleted VMs, and a restore drill. STEPS selects among the checks.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
+# shellcheck source=tests/e2e/scenarios/counter.sh
+. "$SCENARIOS/counter.sh"
 NEVER='0 0 29 2 *'
 start_cluster 1
 blixard volume create data --size 16M
-blixard image import app builtin:base
-blixard vm create db --image app --memory 128 --disk data --label app=db
-eventually write_records db 1 3
+# The disk has no boot sector, so a VM cannot start without the image's kernel.
+build_counter_image kernel
+truncate -s 1M blank.raw
+blixard image import app blank.raw --kernel kernel
+blixard vm create db --image app --memory 32 --disk data --label app=db
+await_count db
 
 names() { blixard --json "$@" | jq -r 'map(.name) | join(" ")'; }
 
 check_trash() {
-    write_unsynced db /note recent
+    local last
+    # The VM's log is deleted with it.
+    ln n1/logs/db.log console
     blixard vm delete db
+    # The guest has shut down in order, with one last write.
+    grep -ax 'power off' console
+    last=$((16#$(grep -a '^@T' console | tail -n 1 | cut -d ' ' -f 3)))
     prints db names trash list
     blixard vm create db --disk db:0.01 --memory 32
     refuses 'under another name with --as' blixard trash restore db
     blixard vm delete db --purge
     blixard trash restore db
-    eventually has_records db 3
-    prints recent guest db 'cat /note'
+    await_count db
+    booted_with db "$last" "$last"
+    counter_is_consistent db
     prints '' names trash list
 
     blixard volume create scratch --size 16M
@@ -62,15 +73,17 @@ check_policy() {
 }
 
 check_backup() {
-    local booted
+    local booted before after suspended
     blixard backup create nightly --schedule "$NEVER" --keep 3 --copy-to "file://$WORK/second"
     blixard volume snapshot create data backup.nightly.mine
+    before=$(last_count db)
     blixard backup run nightly
+    after=$(last_count db)
     blixard backup update nightly --set 'schedule=0 1 29 2 *'
     json_matches '.[0].last_success_ms > 0' blixard --json backup list
-    write_records db 4 6
-    booted=$(boot_id db)
+    await_count db 3
     blixard vm suspend db
+    booted=$(last_boot db) suspended=$(last_count db)
     blixard backup run nightly
     blixard vm delete db --purge
     blixard backup run nightly
@@ -80,29 +93,40 @@ check_backup() {
     prints '' names image list
 
     blixard backup restore db --as copy
-    eventually has_records copy 6
-    prints "$booted" boot_id copy
+    await_count copy 2
+    prints "T $booted $((suspended + 1)) $((suspended + 1))" sed -n 1p <(counter_lines copy)
+    counter_is_consistent copy
     blixard vm delete copy --purge
     blixard volume delete data --purge
     blixard backup restore db --id "$(blixard --json backup show db | jq '.[0].id')"
-    eventually has_records db 3
+    await_count db
+    booted_with db "$before" $((after + 1))
+    counter_is_consistent db
     prints db field db spec.labels.app
 }
 
 check_drill() {
-    local booted
+    local booted before flushed
+    booted=$(last_boot db) before=$(last_count db)
     blixard backup run nightly
-    booted=$(boot_id db)
     add_host 2
     start_node 2
     refuses 'is alive' on 2 blixard cluster restore
     on 2 blixard cluster restore --drill
     on 2 blixard vm start db
-    eventually on 2 blixard vm exec db -- sh -ec 'grep -x 3 /records; echo drill >/records; sync'
+    CONSOLE_NODE=2 await_count db
+    CONSOLE_NODE=2 booted_with db "$before" "$(CONSOLE_NODE=1 last_count db)"
+    CONSOLE_NODE=2 counter_is_consistent db
     on 2 blixard vm delete db --purge
-    prints "$booted" boot_id db
+
+    local CONSOLE_NODE=1
+    await_count db 2
+    prints "$booted" last_boot db
+    flushed=$(last_count db)
     blixard vm restart db
-    eventually has_records db 3
+    await_reboot db "$booted"
+    booted_with db "$flushed" "$(last_count db)"
+    counter_lost_nothing db
 }
 
 run_steps trash snapshots policy backup drill
