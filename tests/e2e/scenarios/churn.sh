@@ -18,7 +18,7 @@ if [[ ${1:-} == --known-faults* ]]; then
 fi
 (($# >= 3 && $1 + $2 > 0)) || fail 'usage: churn.sh [--known-faults[=NAME,...]] CALM_SECONDS FAULT_SECONDS SEED...'
 
-NODE_CONFIG='raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 3000 }
+NODE_CONFIG='raft = { heartbeat_ms = 500, election_min_ms = 3000, election_max_ms = 5000 }
 cache.disk_size_gb = 1' start_cluster 3
 # The checks allow a failover only after a fault, so a busy host must not cause one.
 blixard cluster settings --node-timeout 10s --vcpus-per-cpu 100 >/dev/null

@@ -207,10 +207,11 @@ def vm_problem(vm, point):
     settings = {"memory": spec["memory_mb"]}
     if point.has_all_disks:
         settings["disk-count"] = len(spec["disks"])
+    # The model forgets a VM as soon as its deletion has begun.
+    commands = during(commands_on(origin.name), origin.began, origin.began)
+    began = min([origin.began, *(it.began for it in commands if it.kind == "delete")])
     for key, value in settings.items():
-        if not model.allows(
-            f"vm/{origin.name}/{key}", value, origin.began, origin.ended
-        ):
+        if not model.allows(f"vm/{origin.name}/{key}", value, began, origin.ended):
             return f"its {key} is {value}, unlike that of {origin.name} at the time"
     if cluster.remaining(lambda: len(guests.progress(vm)) < 2):
         return "its guest does not run"
