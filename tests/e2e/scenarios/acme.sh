@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # An ingress route on two nodes gets a certificate from Pebble, and keeps it through a power cut. A failed order is reported.
 # Orders are at least two minutes apart, so renewals are left to web-application.sh.
-# shellcheck source=tests/e2e/scenarios/cluster.sh
-. "$(dirname "$0")/cluster.sh"
+# shellcheck source=tests/e2e/scenarios/faults.sh
+. "$(dirname "$0")/faults.sh"
 # shellcheck source=tests/e2e/scenarios/pebble.sh
 . "$SCENARIOS/pebble.sh"
 
@@ -14,7 +14,8 @@ request() {
 
 start_authority 14000 86400
 # Only node 1 can order, and the authority connects to node 2. So the challenge and the certificate must each cross the cluster.
-NODE_CONFIG=$(acme_config 14000) start_cluster 1
+NODE_CONFIG="$NODE_CONFIG
+$(acme_config 14000)" start_cluster 1
 join_node 2
 blixard service create web -l app=web -p 80
 
@@ -31,11 +32,8 @@ eventually json_matches 'any(.[]; .check == "certificates" and (.advice | test("
 
 step 'the certificate survives a power cut of both nodes, without the authority'
 kill "$AUTHORITY"
-for node in 1 2; do kill_node "$node"; done
-# A start returns when the cluster has a quorum.
-eventually start_node 2 &
-eventually start_node 1
-wait $!
+power_off 1 2
+power_on 1 2
 for node in 1 2; do
     eventually request "$node"
     prints "$serial" served "$node"
