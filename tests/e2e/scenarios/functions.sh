@@ -5,8 +5,6 @@
 # shellcheck source=tests/e2e/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
 export PIP_NO_INDEX=1 PIP_FIND_LINKS="$BIN/../wheels" TMPDIR="$WORK/tmp"
-# A cold start waits for the store at each page fault, and on the cloud profile exceeds the Python function's 10 s timeout.
-STORE_PROFILE=${STORE_PROFILE:-instant}
 mkdir tmp src
 cat >hello.nix <<'END'
 { event, context }: {
@@ -31,18 +29,8 @@ instances() { grep -lsE ' rw-p .* (/|/.*/memory)$' /proc/[0-9]*/maps || true; }
 qemu_count() { pgrep -c -r R,S,D qemu || true; }
 placement() { evaluate 1 >/dev/null && status py '.grants | keys'; }
 
-# store_requests N
-store_requests() {
-    local address token
-    read -r address token < <(jq -r '"\(.address) \(.token)"' "n$1/guard.json")
-    on "$1" curl -fsS -H "Authorization: Bearer $token" "http://$address/metrics" | grep '^glidefs_store_requests_total' | sort
-}
-
-# store_is_idle N: node N makes no request between two of its health probes, which are 10 s apart.
-store_is_idle() {
-    local before
-    before="$(store_requests "$1")" && sleep 5 && prints "$before" store_requests "$1"
-}
+# For 10 s, the cluster makes only its periodic checks: each node's store probe, and the two markers of a cluster restore.
+store_is_idle() { json_matches '.requests == 0' s3_trace '!/probe.!.ping/!.fenced/' sleep 10; }
 
 step 'a local run needs no cluster and leaves nothing behind'
 prints test greet test hello.nix --local
@@ -73,7 +61,7 @@ eventually prints '{}' status hello .grants
 prints '' instances
 # Each node keeps one spare process.
 eventually prints 3 qemu_count
-for node in 1 2 3; do PATIENCE=60 eventually store_is_idle "$node"; done
+eventually store_is_idle
 
 step 'a broken version gets no traffic, and a deploy drops no request'
 echo '{ event, context }: {' >broken.nix
@@ -98,7 +86,8 @@ source = "src"
 runtime = "python"
 handler = "app.handler"
 http = "py.example.com:8080"
-timeout_s = 10
+# A new instance's page faults count toward the timeout, and take over 10 s under emulation on a busy host.
+timeout_s = 40
 memory_mb = 160
 max_instances = 3
 queue_max = 0
