@@ -14,3 +14,5 @@ mod v0_1_0;
 mod v0_2_0;
 #[rustfmt::skip]
 mod v0_3_0;
+#[rustfmt::skip]
+mod v0_4_0;
