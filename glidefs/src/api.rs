@@ -11,6 +11,7 @@ mod groups;
 mod guard;
 mod leases;
 mod openapi;
+mod operations;
 mod placement;
 mod server;
 #[cfg(test)]
@@ -37,13 +38,13 @@ pub use server::{API_CONNECTIONS_MAX, BindError, bind, serve};
 pub use upgrade::Upgrades;
 
 use crate::config::Secret;
-use crate::control::MemberRequest;
 use crate::control::{
     AcceptLossDocument, Begin, Control, ControlError, ControlErrorKind, DataKeyDocument,
     DeleteQuery, ExportDocument, ForkDocument, ForkedDocument, GcDocument, IoDocument,
     MetersDocument, OperationDocument, PlacementRequest, PruneQuery, PutDocument, Request,
     SalvageDocument, SalvageRanges, ServerDocument, SnapshotDocument,
 };
+use crate::control::{MemberRequest, RequestError};
 use crate::metrics;
 
 /// A body larger than this is refused: the largest legal one has under 100 bytes.
@@ -178,8 +179,8 @@ impl Api {
             .route("/api/salvage/{id}", get(salvage_ranges))
             .route("/api/salvage/{id}/data", get(salvage_data))
             .route("/api/gc", post(gc))
-            .route("/api/operations", get(operations))
-            .route("/api/operations/{id}", get(operation))
+            .route("/api/operations", get(operations::list))
+            .route("/api/operations/{id}", get(operations::get))
             .route("/api/server", get(server_document))
             .route("/api/upgrade", post(upgrade::upgrade))
             .route("/api/metrics", get(meters))
@@ -197,14 +198,14 @@ impl Api {
             .with_state(self)
     }
 
-    async fn begin(&self, wanted: Begin) -> Result<OperationDocument, ControlError> {
+    async fn begin(&self, wanted: Begin) -> Result<OperationDocument, RequestError> {
         self.control
-            .ask(|reply| Request::Begin(wanted, reply))
+            .call(|reply| Request::Begin(wanted, reply))
             .await
     }
 
-    async fn server(&self) -> Result<ServerDocument, ControlError> {
-        self.control.ask(Request::Server).await
+    async fn server(&self) -> Result<ServerDocument, RequestError> {
+        self.control.call(Request::Server).await
     }
 }
 
@@ -231,7 +232,7 @@ async fn list(
 ) -> Answer<Vec<ExportDocument>> {
     let Query(query) = query?;
     let listed = match (query.stored, query.after) {
-        (false, None) => api.control.ask(Request::List).await?,
+        (false, None) => api.control.call(Request::List).await?,
         (false, Some(_)) => {
             let text = "`after` requires `stored=true`; the default list is not paginated";
             return Err(ApiError::invalid(text));
@@ -239,7 +240,7 @@ async fn list(
         (true, after) => {
             let after = after.unwrap_or_default();
             let request = |reply| Request::ListStored(after, Vec::new(), reply);
-            api.control.ask(request).await?
+            api.control.call(request).await?
         }
     };
     Ok(Json(listed))
@@ -247,7 +248,7 @@ async fn list(
 
 async fn get_one(State(api): State<Api>, name: Name) -> Answer<ExportDocument> {
     let Path(name) = name?;
-    let answer = api.control.ask(|reply| Request::Get(name, reply)).await?;
+    let answer = api.control.call(|reply| Request::Get(name, reply)).await?;
     Ok(Json(answer))
 }
 
@@ -261,7 +262,7 @@ async fn put(State(api): State<Api>, name: Name, body: Body) -> Answer<ExportDoc
     }
     let answer = api
         .control
-        .ask(|reply| Request::Put(name, wanted, reply))
+        .call(|reply| Request::Put(name, wanted, reply))
         .await?;
     Ok(Json(answer))
 }
@@ -274,7 +275,7 @@ async fn delete_one(
     let (Path(name), Query(how)) = (name?, query?);
     if how.purge {
         let request = |reply| Request::Purge(name, how, reply);
-        let operation = api.control.ask(request).await?;
+        let operation = api.control.call(request).await?;
         return Ok(Json(operation).into_response());
     }
     if how.volume.is_some() {
@@ -286,7 +287,7 @@ async fn delete_one(
         return Ok(Json(operation).into_response());
     }
     let request = |reply| Request::Delete(name, how, reply);
-    let answer = api.control.ask(request).await?;
+    let answer = api.control.call(request).await?;
     Ok(Json(answer).into_response())
 }
 
@@ -323,7 +324,7 @@ async fn accept_loss(
 ) -> Answer<ExportDocument> {
     let (Path(name), Query(query)) = (name?, query?);
     let wanted: AcceptLossDocument = parse(&body?, "{\"kept_seq\": 1041}")?;
-    let answer = api.control.ask(|reply| match query.without_journal {
+    let answer = api.control.call(|reply| match query.without_journal {
         true => Request::Placement(PlacementRequest::AcceptLossWithoutJournal(
             name, wanted, reply,
         )),
@@ -365,7 +366,7 @@ async fn drain(
         };
         return Ok(Json(api.begin(wanted).await?).into_response());
     }
-    let answer = api.control.ask(|reply| match with_boot {
+    let answer = api.control.call(|reply| match with_boot {
         true => Request::Drain(name, reply),
         false => Request::DrainOnly(name, reply),
     });
@@ -375,14 +376,14 @@ async fn drain(
 async fn prepare(State(api): State<Api>, name: Name, body: Body) -> Answer<ExportDocument> {
     let Path(name) = name?;
     let wanted = parse_or_default(&body?, "{\"warm_bytes\": 268435456}")?;
-    Ok(Json(api.control.prepare(name, wanted).await?))
+    Ok(Json(api.control.call_prepare(name, wanted).await?))
 }
 
 async fn warm(State(api): State<Api>, name: Name, body: Body) -> Answer<ExportDocument> {
     let Path(name) = name?;
     let wanted = parse_or_default(&body?, "{\"from\": 0, \"to\": 1073741824}")?;
     let request = |reply| Request::Warm(name, wanted, reply);
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn promote(
@@ -395,7 +396,7 @@ async fn promote(
     let wanted = parse_or_default(&body?, "{\"force\": true, \"expected_epoch\": 7}")?;
     let answer = api
         .control
-        .ask(|reply| match (query.member, query.without_journal) {
+        .call(|reply| match (query.member, query.without_journal) {
             (true, true) => MemberRequest::PromoteWithoutJournal(wanted, reply).about(name),
             (true, false) => MemberRequest::Promote(wanted, reply).about(name),
             (false, true) => {
@@ -409,13 +410,13 @@ async fn promote(
 async fn list_snapshots(State(api): State<Api>, name: Name) -> Answer<Vec<SnapshotDocument>> {
     let Path(name) = name?;
     let request = |reply| Request::Snapshots(name, reply);
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn get_snapshot(State(api): State<Api>, names: Names) -> Answer<SnapshotDocument> {
     let Path((name, snapshot)) = names?;
     let request = |reply| Request::Snapshot(name, snapshot, reply);
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn take_snapshot(
@@ -430,7 +431,7 @@ async fn take_snapshot(
         true => MemberRequest::TakeSnapshot(wanted, reply).about(name),
         false => Request::TakeSnapshot(name, wanted, reply),
     };
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn delete_snapshot(
@@ -443,7 +444,7 @@ async fn delete_snapshot(
         true => MemberRequest::DeleteSnapshot(snapshot, reply).about(name),
         false => Request::DeleteSnapshot(name, snapshot, reply),
     };
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn prune_snapshots(
@@ -453,7 +454,7 @@ async fn prune_snapshots(
 ) -> Answer<Vec<SnapshotDocument>> {
     let (Path(name), Query(how)) = (name?, query?);
     let request = |reply| Request::PruneSnapshots(name, how, reply);
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn restore(
@@ -469,14 +470,14 @@ async fn restore(
         return Ok(Json(operation).into_response());
     }
     let request = |reply| Request::Restore(name, wanted, reply);
-    Ok(Json(api.control.ask(request).await?).into_response())
+    Ok(Json(api.control.call(request).await?).into_response())
 }
 
 async fn renew_data(State(api): State<Api>, name: Name, body: Body) -> Answer<DataKeyDocument> {
     let Path(name) = name?;
     let wanted = parse_or_default(&body?, "{\"request_id\": \"7f3e\"}")?;
     let request = |reply| Request::RenewData(name, wanted, reply);
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 /// Query parameters for listing forks.
@@ -495,14 +496,14 @@ async fn list_forks(
 ) -> Answer<Vec<ForkedDocument>> {
     let (Path(name), Query(query)) = (name?, query?);
     let request = |reply| Request::Forks(name, query.after, reply);
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn fork(State(api): State<Api>, name: Name, body: Body) -> Answer<ForkDocument> {
     let Path(name) = name?;
     let wanted = parse(&body?, "{\"name\": \"vm-bob\"}")?;
     let request = |reply| Request::Fork(name, wanted, reply);
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn gc(State(api): State<Api>, body: Body) -> Answer<OperationDocument> {
@@ -513,22 +514,12 @@ async fn gc(State(api): State<Api>, body: Body) -> Answer<OperationDocument> {
         parse(&body, "{\"export\": \"vm-alice\", \"dry_run\": true}")?
     };
     Ok(Json(
-        api.control.ask(|reply| Request::Gc(wanted, reply)).await?,
+        api.control.call(|reply| Request::Gc(wanted, reply)).await?,
     ))
 }
 
-async fn operations(State(api): State<Api>) -> Answer<Vec<OperationDocument>> {
-    Ok(Json(api.control.ask(Request::Operations).await?))
-}
-
-async fn operation(State(api): State<Api>, id: Name) -> Answer<OperationDocument> {
-    let Path(id) = id?;
-    let request = |reply| Request::Operation(id, reply);
-    Ok(Json(api.control.ask(request).await?))
-}
-
 async fn list_salvage(State(api): State<Api>) -> Answer<Vec<SalvageDocument>> {
-    Ok(Json(api.control.ask(Request::Salvage).await?))
+    Ok(Json(api.control.call(Request::Salvage).await?))
 }
 
 /// Query parameters for listing salvaged ranges.
@@ -546,7 +537,7 @@ async fn salvage_ranges(
 ) -> Answer<SalvageRanges> {
     let (Path(id), Query(query)) = (id?, query?);
     let request = |reply| Request::SalvageRanges(id, query.from, reply);
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 /// The byte range of salvaged data to read.
@@ -564,7 +555,7 @@ async fn salvage_data(
 ) -> Result<Response, ApiError> {
     let (Path(id), Query(DataQuery { at, len })) = (id?, query?);
     let request = |reply| Request::SalvageData(id, at, len, reply);
-    let bytes = api.control.ask(request).await?;
+    let bytes = api.control.call(request).await?;
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], bytes).into_response())
 }
 
@@ -586,11 +577,11 @@ async fn server_document(State(api): State<Api>) -> Answer<ServerDocument> {
 }
 
 async fn meters(State(api): State<Api>) -> Answer<MetersDocument> {
-    Ok(Json(api.control.ask(Request::Meters).await?))
+    Ok(Json(api.control.call(Request::Meters).await?))
 }
 
 async fn all_metrics(State(api): State<Api>) -> Result<Response, ApiError> {
-    let meters = api.control.ask(Request::Meters).await?;
+    let meters = api.control.call(Request::Meters).await?;
     let journals = placement::list_journals(State(api))
         .await
         .map(|it| it.0)

@@ -3,6 +3,7 @@
 //! The API runs on the tokio runtime (the "edge") and exports live on shard threads. Only these values pass between
 //! them.
 
+mod error;
 mod member;
 mod placement;
 mod sender;
@@ -15,6 +16,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use world::sync::oneshot;
 
+pub use error::{ControlError, ControlErrorKind};
+pub(crate) use error::{Envelope, RequestError, Responder};
+pub(crate) use glidefs_client::types::Reason;
 pub use glidefs_client::types::{
     AcceptLossDocument, CachedDocument, CollectedDocument, ConfirmDocument, DamageDocument,
     DataKeyDocument, DeleteQuery, DiffDocument, DiffQuery, DurabilityDocument, DurabilityLevel,
@@ -131,10 +135,10 @@ pub enum GroupRequest {
     Restore(String, RestoreDocument, Reply<OperationDocument>),
 }
 
-pub type Reply<T> = oneshot::Sender<Result<T, ControlError>>;
+/// Joins the ids of per-shard operations into the single id that the client sees.
+pub(crate) const OPERATION_ID_SEPARATOR: char = '+';
 
-/// The error message when the shard has stopped.
-const STOPPING: &str = "the server is shutting down";
+pub type Reply<T> = oneshot::Sender<Result<T, ControlError>>;
 
 /// A consistent sample of all metrics, as shown by `/metrics` and `glidefs top`.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
@@ -204,53 +208,4 @@ pub struct LatenciesDocument {
     pub zero: Latency,
     /// From the beginning of a sync to its publish.
     pub sync: Latency,
-}
-
-/// A refused or failed request. `kind` determines the HTTP status.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, thiserror::Error, ToSchema)]
-#[error("{message}")]
-pub struct ControlError {
-    pub kind: ControlErrorKind,
-    /// What is wrong and what to do.
-    pub message: String,
-    /// The status of the export that caused the refusal.
-    pub export: Option<Box<ExportDocument>>,
-    /// The status of all members, if the export is in a group.
-    #[serde(default)]
-    pub members: Vec<ExportDocument>,
-}
-
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum ControlErrorKind {
-    /// 404
-    NotFound,
-    /// 400
-    Invalid,
-    /// 409
-    Conflict,
-    /// 503
-    Unavailable,
-    /// 500
-    Failed,
-}
-
-impl ControlError {
-    pub fn new(kind: ControlErrorKind, message: impl Into<String>) -> Self {
-        Self {
-            kind,
-            message: message.into(),
-            export: None,
-            members: Vec::new(),
-        }
-    }
-
-    fn stopping() -> Self {
-        Self::new(ControlErrorKind::Unavailable, STOPPING)
-    }
-
-    /// Whether the request failed because the shard has stopped.
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.message == STOPPING
-    }
 }

@@ -143,7 +143,7 @@ async fn serve(
         .map_or_else(|| listen(SignalKind::hangup()), Ok)?;
     // Bind before starting the shards, so that a port conflict fails before the slow cache recovery.
     let (tls_addresses, tls_clients) = nbd_tls::listen(&config).await?;
-    let (control, requests) = Control::new();
+    let (control, requests) = Control::with_reasons();
     let (stop, stopping) = watch::channel(false);
     let (hand_over, handing) = watch::channel(false);
     let (upgrades, upgrades_asked) = channel(UPGRADES_ASKED_MAX);

@@ -3,12 +3,12 @@
 //! Operations are kept in memory only. After a restart their ids are unknown, but every operation is safe to repeat.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use world::UnixTime;
 
 use crate::control::{
-    CollectedDocument, ControlError, ControlErrorKind, OperationDocument, OperationState,
+    CollectedDocument, ControlErrorKind, OperationDocument, OperationState, Reason, RequestError,
 };
 
 /// The kind of an operation that permanently deletes a volume.
@@ -36,16 +36,24 @@ pub(crate) fn running(id: String, kind: &str, total: u64, now: UnixTime) -> Oper
 
 /// The operations of a shard, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Operations(RefCell<VecDeque<OperationDocument>>);
+pub(crate) struct Operations {
+    all: RefCell<VecDeque<OperationDocument>>,
+    /// The reasons of those that failed, by ID.
+    reasons: RefCell<BTreeMap<String, Reason>>,
+}
 
 impl Operations {
     pub(crate) fn get(&self, id: &str) -> Option<OperationDocument> {
-        let all = self.0.borrow();
+        let all = self.all.borrow();
         all.iter().rfind(|it| it.id == id).cloned()
     }
 
     pub(crate) fn all(&self) -> Vec<OperationDocument> {
-        self.0.borrow().iter().cloned().collect()
+        self.all.borrow().iter().cloned().collect()
+    }
+
+    pub(crate) fn reasons(&self) -> BTreeMap<String, Reason> {
+        self.reasons.borrow().clone()
     }
 
     /// The operation that an earlier attempt of a request started. Ignores a failed one, so that a retry runs again.
@@ -54,28 +62,32 @@ impl Operations {
     }
 
     /// Registers an operation, replacing any with the same id. Fails if too many are running.
-    pub(crate) fn begin(&self, operation: OperationDocument) -> Result<(), ControlError> {
-        let mut all = self.0.borrow_mut();
+    pub(crate) fn begin(&self, operation: OperationDocument) -> Result<(), RequestError> {
+        let mut all = self.all.borrow_mut();
         let running = all.iter().filter(|it| it.state == OperationState::Running);
         if running.count() >= RUNNING_MAX {
             let text = format!(
                 "{RUNNING_MAX} operations are already running; try again when one finishes"
             );
-            return Err(ControlError::new(ControlErrorKind::Unavailable, text));
+            return Err(RequestError::new(ControlErrorKind::Unavailable, text));
         }
         all.retain(|it| it.id != operation.id);
+        let mut reasons = self.reasons.borrow_mut();
+        reasons.remove(&operation.id);
         if all.len() >= KEPT_MAX {
             let ended = all
                 .iter()
                 .position(|it| it.state != OperationState::Running);
-            ended.and_then(|at| all.remove(at));
+            if let Some(evicted) = ended.and_then(|at| all.remove(at)) {
+                reasons.remove(&evicted.id);
+            }
         }
         all.push_back(operation);
         Ok(())
     }
 
     fn change(&self, id: &str, change: impl FnOnce(&mut OperationDocument)) {
-        if let Some(found) = self.0.borrow_mut().iter_mut().rfind(|it| it.id == id) {
+        if let Some(found) = self.all.borrow_mut().iter_mut().rfind(|it| it.id == id) {
             change(found);
         }
     }
@@ -120,7 +132,7 @@ impl Operations {
         self.change(id, |it| it.exports = exports);
     }
 
-    pub(crate) fn end(&self, id: &str, error: Option<String>, now: String) {
+    pub(crate) fn end(&self, id: &str, error: Option<RequestError>, now: String) {
         self.change(id, |it| {
             it.at.clear();
             it.ended_at = Some(now);
@@ -128,7 +140,12 @@ impl Operations {
                 None => OperationState::Done,
                 Some(_) => OperationState::Failed,
             };
-            it.error = error;
+            it.error = error.map(|error| {
+                self.reasons
+                    .borrow_mut()
+                    .insert(id.to_owned(), error.reason());
+                error.message
+            });
         });
     }
 }
@@ -161,7 +178,9 @@ mod tests {
                 .is_some_and(|it| it.state == OperationState::Running)
         );
         assert!(operations.get(&(RUNNING_MAX - 1).to_string()).is_none());
-        operations.end("0", Some("broken".to_owned()), String::new());
+        let error = RequestError::shutting_down();
+        operations.end("0", Some(error), String::new());
+        assert_eq!(operations.reasons()["0"], Reason::ShuttingDown);
         let ended = operations.get("0").expect("known");
         assert_eq!(
             (ended.state, ended.error),

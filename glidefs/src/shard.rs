@@ -10,6 +10,7 @@ mod answer;
 mod background;
 mod delete;
 mod durability;
+mod errors;
 mod fence;
 mod forgotten;
 mod forks;
@@ -43,7 +44,7 @@ use world::sync::{Receiver, Semaphore};
 use world::{StoreErrorKind, World};
 
 use crate::backoff::Backoff;
-use crate::control::{ExportDocument, Request, ServerDocument};
+use crate::control::{Envelope, ExportDocument, Request, ServerDocument};
 use crate::export::Role;
 use crate::export::clients::Sharing;
 use crate::export::clients::departed::Departed;
@@ -249,10 +250,14 @@ impl<W: World> Shard<W> {
     }
 
     /// Handles control requests concurrently until all senders are dropped.
-    pub async fn serve_control(&self, mut requests: Receiver<Request>) {
+    pub async fn serve_control(&self, requests: Receiver<Request>) {
+        self.serve_queue(requests).await;
+    }
+
+    pub(crate) async fn serve_queue(&self, mut requests: Receiver<impl Into<Envelope>>) {
         let answers = Answers::new(Rc::clone(&self.registry));
         while let Some(request) = requests.recv().await {
-            answers.answer(request);
+            answers.answer(request.into());
         }
     }
 

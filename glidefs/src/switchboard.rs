@@ -13,17 +13,18 @@ use futures_util::stream::FuturesUnordered;
 use world::sync::Receiver;
 
 use crate::control::{
-    Begin, Control, ControlError, ControlErrorKind, DeleteQuery, ExportDocument, GcDocument,
-    GroupDocument, GroupRequest, OperationDocument, PlacementRequest, Reply, Request,
+    Begin, Control, ControlErrorKind, DeleteQuery, ExportDocument, GcDocument, GroupDocument,
+    GroupRequest, OperationDocument, PlacementRequest, Reply, Request, RequestError,
 };
-use crate::control::{MemberRequest, RegroupDocument, RegroupedDocument};
+use crate::control::{
+    Envelope, MemberRequest, OPERATION_ID_SEPARATOR, Reason, RegroupDocument, RegroupedDocument,
+    Responder,
+};
 use crate::export::context::shard_map::ShardMap;
 
 /// Concurrent requests. Any more wait in the queue. This matches a shard's own limit, so that health checks do not
 /// queue behind requests that wait for a hung store.
 const ANSWERS_MAX: usize = 4 * crate::control::REQUESTS_MAX;
-/// Joins the ids of per-shard operations into the single id that the client sees.
-const AND: char = '+';
 
 /// The shards of a server.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ pub struct Switchboard {
     siblings: ShardMap,
 }
 
-type Answer<T> = Result<T, ControlError>;
+type Answer<T> = Result<T, RequestError>;
 
 impl Switchboard {
     /// `shards` must be in shard order. `siblings` may be any shard's view.
@@ -41,7 +42,11 @@ impl Switchboard {
     }
 
     /// Handles requests concurrently until all senders are dropped.
-    pub async fn serve(&self, mut requests: Receiver<Request>) {
+    pub async fn serve(&self, requests: Receiver<Request>) {
+        self.serve_queue(requests).await;
+    }
+
+    pub(crate) async fn serve_queue(&self, mut requests: Receiver<impl Into<Envelope>>) {
         let mut running = FuturesUnordered::new();
         loop {
             if running.len() >= ANSWERS_MAX {
@@ -59,84 +64,100 @@ impl Switchboard {
                 }
             };
             match request {
-                Some(request) => running.push(Box::pin(self.answer(request))),
+                Some(request) => running.push(Box::pin(self.answer(request.into()))),
                 None => break,
             }
         }
         while running.next().await.is_some() {}
     }
 
-    async fn answer(&self, request: Request) {
+    async fn answer(&self, Envelope { request, responder }: Envelope) {
         match request {
-            Request::List(reply) => send(reply, self.exports().await),
-            Request::ListStored(after, _, reply) => send(reply, self.stored(after).await),
+            Request::List(reply) => responder.send(reply, self.exports().await),
+            Request::ListStored(after, _, reply) => responder.send(reply, self.stored(after).await),
             Request::DrainAll(reply) => {
                 let all = self.all(Request::DrainAll).await;
-                send(reply, all.map(merged::exports));
+                responder.send(reply, all.map(merged::exports));
             }
             Request::Server(reply) => {
-                send(reply, self.all(Request::Server).await.map(merged::servers));
+                responder.send(reply, self.all(Request::Server).await.map(merged::servers));
             }
             Request::Meters(reply) => {
-                send(reply, self.all(Request::Meters).await.map(merged::meters));
+                responder.send(reply, self.all(Request::Meters).await.map(merged::meters));
             }
             Request::Salvage(reply) => {
                 let all = self.all(Request::Salvage).await;
-                send(reply, all.map(|all| all.into_iter().flatten().collect()));
+                responder.send(reply, all.map(|all| all.into_iter().flatten().collect()));
             }
             Request::SalvageRanges(id, from, reply) => {
                 let ask = |reply| Request::SalvageRanges(id.clone(), from, reply);
-                send(reply, self.found(ask).await);
+                responder.send(reply, self.found(ask).await);
             }
             Request::SalvageData(id, at, len, reply) => {
                 let ask = |reply| Request::SalvageData(id.clone(), at, len, reply);
-                send(reply, self.found(ask).await);
+                responder.send(reply, self.found(ask).await);
             }
             Request::Gc(wanted @ GcDocument { export: None, .. }, reply) => {
                 let all = self.all(|reply| Request::Gc(wanted.clone(), reply)).await;
-                send(reply, all.map(merged::operations_as_one));
+                responder.send(reply, all.map(merged::operations_as_one));
             }
             Request::Operations(reply) => {
-                send(
+                responder.send(
                     reply,
                     self.all(Request::Operations).await.map(merged::operations),
                 );
             }
-            Request::Operation(id, reply) => send(reply, self.operation(&id).await),
-            Request::Group(request) => self.group(request).await,
-            Request::Placement(PlacementRequest::ListCached(reply)) => {
-                send(reply, self.cached().await);
-            }
-            Request::Placement(PlacementRequest::AllowFormats(formats, reply)) => {
+            Request::Operation(id, reply) => responder.send(reply, self.operation(&id).await),
+            Request::Group(request) => self.group(request, responder).await,
+            Request::Placement(request) => self.placement(request, responder).await,
+            request => self.route(request, responder).await,
+        }
+    }
+
+    async fn placement(&self, request: PlacementRequest, responder: Responder) {
+        match request {
+            PlacementRequest::ListCached(reply) => responder.send(reply, self.cached().await),
+            PlacementRequest::AllowFormats(formats, reply) => {
                 let shards = self.all(|reply| {
                     Request::Placement(PlacementRequest::AllowFormats(formats, reply))
                 });
-                send(reply, shards.await.map(|it| it[0]));
+                responder.send(reply, shards.await.map(|it| it[0]));
             }
-            Request::Placement(PlacementRequest::ListJournals(reply)) => {
+            PlacementRequest::ListJournals(reply) => {
                 let shards =
                     self.all(|reply| Request::Placement(PlacementRequest::ListJournals(reply)));
-                send(reply, shards.await.map(|it| it.concat()));
+                responder.send(reply, shards.await.map(|it| it.concat()));
             }
-            Request::Placement(PlacementRequest::Member(
-                name,
-                MemberRequest::Regroup(wanted, reply),
-            )) => {
-                send(reply, self.regroup(name, wanted).await);
+            PlacementRequest::FailedOperations(reply) => {
+                let shards =
+                    self.all(|reply| Request::Placement(PlacementRequest::FailedOperations(reply)));
+                responder.send(
+                    reply,
+                    shards.await.map(|it| it.into_iter().flatten().collect()),
+                );
             }
-            request => {
-                let home = name_of(&request).map_or(0, |name| self.siblings.home(name));
-                self.shards[home].pass(request).await;
+            PlacementRequest::Member(name, MemberRequest::Regroup(wanted, reply)) => {
+                responder.send(reply, self.regroup(name, wanted).await);
             }
+            request => self.route(Request::Placement(request), responder).await,
         }
+    }
+
+    /// Passes a request to the shard of its export.
+    async fn route(&self, request: Request, responder: Responder) {
+        let home = name_of(&request).map_or(0, |name| self.siblings.home(name));
+        self.shards[home].pass(request, responder).await;
     }
 
     /// Sends a request to every shard, and returns the responses in order or the first error. During shutdown, shards
     /// that have already stopped are skipped.
     async fn all<T>(&self, ask: impl Fn(Reply<T>) -> Request) -> Answer<Vec<T>> {
-        let asked = self.shards.iter().map(|shard| shard.ask(&ask));
+        let asked = self.shards.iter().map(|shard| shard.call(&ask));
         let mut said = join_all(asked).await;
-        let has_ended = |it: &Answer<T>| it.as_ref().is_err_and(ControlError::is_stopping);
+        let has_ended = |it: &Answer<T>| {
+            it.as_ref()
+                .is_err_and(|it| it.reason() == Reason::ShuttingDown)
+        };
         if !said.iter().all(has_ended) {
             said.retain(|it| !has_ended(it));
         }
@@ -147,12 +168,12 @@ impl Switchboard {
     async fn found<T>(&self, ask: impl Fn(Reply<T>) -> Request) -> Answer<T> {
         let (last, others) = self.shards.split_last().expect("a server has a shard");
         for shard in others {
-            match shard.ask(&ask).await {
+            match shard.call(&ask).await {
                 Err(error) if error.kind == ControlErrorKind::NotFound => {}
                 said => return said,
             }
         }
-        last.ask(&ask).await
+        last.call(&ask).await
     }
 
     async fn exports(&self) -> Answer<Vec<ExportDocument>> {
@@ -175,18 +196,21 @@ impl Switchboard {
     async fn stored(&self, after: String) -> Answer<Vec<ExportDocument>> {
         let held = self.exports().await?;
         let ask = |reply| Request::ListStored(after, held, reply);
-        self.shards[0].ask(ask).await
+        self.shards[0].call(ask).await
     }
 
     /// The id may combine one operation from each shard.
     async fn operation(&self, id: &str) -> Answer<OperationDocument> {
         let mut found = Vec::new();
-        let parts: Vec<&str> = id.split(AND).take(self.shards.len()).collect();
+        let parts: Vec<&str> = id
+            .split(OPERATION_ID_SEPARATOR)
+            .take(self.shards.len())
+            .collect();
         for (number, part) in parts.iter().enumerate() {
             let ask = |reply| Request::Operation((*part).to_owned(), reply);
             // A request id gives the same operation id on every shard, so match the parts by position.
             found.push(match parts.len() == self.shards.len() {
-                true => self.shards[number].ask(ask).await?,
+                true => self.shards[number].call(ask).await?,
                 false => self.found(ask).await?,
             });
         }
@@ -194,7 +218,7 @@ impl Switchboard {
     }
 
     /// Routes a group request. All members of a group are open on the same shard.
-    async fn group(&self, request: GroupRequest) {
+    async fn group(&self, request: GroupRequest, responder: Responder) {
         let home = match &request {
             GroupRequest::List(..) | GroupRequest::Get(..) => None,
             GroupRequest::Form(wanted, _) => {
@@ -202,7 +226,7 @@ impl Switchboard {
                 let home = home.unwrap_or(0);
                 match self.gathered(&wanted.members, home).await {
                     Ok(()) => Some(home),
-                    Err(error) => return refuse(request, error),
+                    Err(error) => return refuse(request, responder, error),
                 }
             }
             GroupRequest::End(which, ..)
@@ -211,30 +235,30 @@ impl Switchboard {
             | GroupRequest::TakeSnapshot(which, ..)
             | GroupRequest::Restore(which, ..) => {
                 let ask = |reply| Request::Group(GroupRequest::Get(which.clone(), reply));
-                match self.shards[0].ask(ask).await {
+                match self.shards[0].call(ask).await {
                     Ok(group) => self.home_of(&group),
                     // The group may be gone, but any shard can report the outcome of a retried request.
                     Err(error) if error.kind == ControlErrorKind::NotFound => None,
                     // Do not guess: the wrong shard would fork the group without its unpublished writes.
-                    Err(error) => return refuse(request, error),
+                    Err(error) => return refuse(request, responder, error),
                 }
             }
         };
         match request {
             GroupRequest::List(after, reply) => {
                 let ask = |reply| Request::Group(GroupRequest::List(after, reply));
-                let groups = self.shards[0].ask(ask).await;
-                send(reply, self.with_members(groups).await);
+                let groups = self.shards[0].call(ask).await;
+                responder.send(reply, self.with_members(groups).await);
             }
             GroupRequest::Get(which, reply) => {
                 let ask = |reply| Request::Group(GroupRequest::Get(which, reply));
-                let group = self.shards[0].ask(ask).await.map(|group| vec![group]);
+                let group = self.shards[0].call(ask).await.map(|group| vec![group]);
                 let group = self.with_members(group).await;
-                send(reply, group.map(|mut groups| groups.remove(0)));
+                responder.send(reply, group.map(|mut groups| groups.remove(0)));
             }
             request => {
                 let shard = &self.shards[home.unwrap_or(0)];
-                shard.pass(Request::Group(request)).await;
+                shard.pass(Request::Group(request), responder).await;
             }
         }
     }
@@ -244,7 +268,7 @@ impl Switchboard {
         let home = self.siblings.home(&name);
         self.gathered(&wanted.with, home).await?;
         self.shards[home]
-            .ask(|reply| MemberRequest::Regroup(wanted, reply).about(name))
+            .call(|reply| MemberRequest::Regroup(wanted, reply).about(name))
             .await
     }
 
@@ -273,7 +297,7 @@ impl Switchboard {
                 continue;
             }
             let ask = |reply| Request::Delete(member.clone(), DeleteQuery::default(), reply);
-            match self.shards[there].ask(ask).await {
+            match self.shards[there].call(ask).await {
                 Err(error) if error.kind != ControlErrorKind::NotFound => return Err(error),
                 Ok(_) | Err(_) => self.siblings.settle(member, home),
             }
@@ -327,21 +351,18 @@ fn name_of(request: &Request) -> Option<&str> {
     }
 }
 
-fn refuse(request: GroupRequest, error: ControlError) {
+fn refuse(request: GroupRequest, responder: Responder, error: RequestError) {
     match request {
-        GroupRequest::List(_, reply) => send(reply, Err(error)),
-        GroupRequest::Get(_, reply) | GroupRequest::Fork(.., reply) => send(reply, Err(error)),
+        GroupRequest::List(_, reply) => responder.send(reply, Err(error)),
+        GroupRequest::Get(_, reply) | GroupRequest::Fork(.., reply) => {
+            responder.send(reply, Err(error));
+        }
         GroupRequest::Form(_, reply)
         | GroupRequest::End(.., reply)
-        | GroupRequest::Restore(.., reply) => send(reply, Err(error)),
-        GroupRequest::Snapshots(_, reply) => send(reply, Err(error)),
-        GroupRequest::TakeSnapshot(.., reply) => send(reply, Err(error)),
+        | GroupRequest::Restore(.., reply) => responder.send(reply, Err(error)),
+        GroupRequest::Snapshots(_, reply) => responder.send(reply, Err(error)),
+        GroupRequest::TakeSnapshot(.., reply) => responder.send(reply, Err(error)),
     }
-}
-
-fn send<T>(reply: Reply<T>, answer: Answer<T>) {
-    // The requester may have stopped waiting.
-    drop(reply.send(answer));
 }
 
 #[cfg(test)]
@@ -357,12 +378,15 @@ mod tests {
         let ((first, mut asked), (second, _idle)) = (Control::new(), Control::new());
         let board = Switchboard::new(vec![first, second], ShardMap::new(2).remove(0));
         let (reply, mut answer) = oneshot::channel();
-        let mut routing = pin!(board.group(GroupRequest::Snapshots("db".to_owned(), reply)));
+        let request = Request::Group(GroupRequest::Snapshots("db".to_owned(), reply));
+        let mut routing = pin!(board.answer(request.into()));
         assert!(routing.as_mut().now_or_never().is_none());
         let Ok(Request::Group(GroupRequest::Get(_, reply))) = asked.try_recv() else {
             panic!("the group is looked for first");
         };
-        send(reply, Err(ControlError::new(kind, "no".to_owned())));
+        reply
+            .send(Err(RequestError::new(kind, "no").into()))
+            .unwrap();
         assert!(routing.now_or_never().is_some());
         let error = answer.try_recv().ok().and_then(Result::err);
         (asked.try_recv().is_ok(), error.map(|it| it.kind))

@@ -4,8 +4,10 @@
 //! `Call<ExportDocument>`. The caller sends it over its own connection, so the same calls serve the CLI's TLS client,
 //! Blixard and the blocking client of the tests.
 
+mod error;
 mod export;
 mod group;
+mod legacy;
 pub mod server;
 pub mod types;
 
@@ -16,10 +18,11 @@ use hyper::Method;
 use serde::Serialize;
 use serde_json::Value;
 
+pub use error::ResponseError;
 pub use export::{Export, IfJournalLost, Scope};
 pub use group::Group;
 
-/// A request whose successful response is the JSON form of `T`. An error response is a [`types::ErrorDocument`].
+/// A request whose successful response is the JSON form of `T`. [`ResponseError::parse`] reads any other.
 #[derive(Debug)]
 #[must_use = "a call does nothing until it is sent"]
 pub struct Call<T> {

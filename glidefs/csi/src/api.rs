@@ -5,8 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use glidefs_client::types::{DeleteQuery, DurabilityLevel, ErrorDocument, RootDocument};
-use glidefs_client::{Call, Export, server};
+use glidefs_client::types::{DeleteQuery, DurabilityLevel, RootDocument};
+use glidefs_client::{Call, Export, ResponseError, server};
+use reqwest::StatusCode;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::de::DeserializeOwned;
 use tonic::{Code, Status};
@@ -124,19 +125,18 @@ impl Api {
                 Status::internal(format!("unexpected response from {}: {error}", self.url))
             });
         }
-        let Ok(ErrorDocument { error }) = serde_json::from_slice(&body) else {
+        let Some(error) = ResponseError::parse(status, &body) else {
             return Err(Status::internal(format!(
                 "{} is not a GlideFS server: {status}",
                 self.url
             )));
         };
-        let code = match error.kind.as_str() {
+        let code = match status {
             // An older server lacks the route, which must not look like a deleted volume.
-            "not_found" if error.message.starts_with("no route") => Code::Internal,
-            "not_found" => Code::NotFound,
-            "invalid" => Code::InvalidArgument,
-            "conflict" => Code::FailedPrecondition,
-            "unavailable" | "busy" => Code::Unavailable,
+            StatusCode::NOT_FOUND if error.is_not_found() => Code::NotFound,
+            StatusCode::BAD_REQUEST => Code::InvalidArgument,
+            StatusCode::CONFLICT => Code::FailedPrecondition,
+            StatusCode::SERVICE_UNAVAILABLE => Code::Unavailable,
             _ => Code::Internal,
         };
         Err(Status::new(

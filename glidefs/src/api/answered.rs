@@ -17,6 +17,7 @@ use world::sync::Semaphore;
 
 use super::Api;
 use super::error::ApiError;
+use crate::control::Reason;
 
 /// Responses kept. One more evicts the oldest.
 const ANSWERS_MAX: usize = 4096;
@@ -123,7 +124,7 @@ pub(super) async fn once(State(api): State<Api>, request: Request, next: Next) -
         }
         Err(error) => ApiError::new(
             StatusCode::INTERNAL_SERVER_ERROR,
-            "failed",
+            Reason::Failed,
             error.to_string(),
         )
         .into_response(),

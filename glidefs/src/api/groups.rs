@@ -28,20 +28,20 @@ async fn list(
 ) -> Answer<Vec<GroupDocument>> {
     let Query(query) = query?;
     let request = |reply| Request::Group(GroupRequest::List(query.after, reply));
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn get_one(State(api): State<Api>, which: Name) -> Answer<GroupDocument> {
     let Path(which) = which?;
     let request = |reply| Request::Group(GroupRequest::Get(which, reply));
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn form(State(api): State<Api>, body: Body) -> Answer<OperationDocument> {
     let example = "{\"name\": \"db\", \"members\": [\"db-log\", \"db-data\"]}";
     let wanted = parse(&body?, example)?;
     let request = |reply| Request::Group(GroupRequest::Form(wanted, reply));
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn end(
@@ -51,7 +51,7 @@ async fn end(
 ) -> Answer<OperationDocument> {
     let (Path(which), Query(how)) = (which?, query?);
     let request = |reply| Request::Group(GroupRequest::End(which, how, reply));
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn fork(State(api): State<Api>, which: Name, body: Body) -> Answer<GroupDocument> {
@@ -60,13 +60,13 @@ async fn fork(State(api): State<Api>, which: Name, body: Body) -> Answer<GroupDo
         "{\"name\": \"db2\", \"members\": {\"db-log\": \"db2-log\", \"db-data\": \"db2-data\"}}";
     let wanted = parse(&body?, example)?;
     let request = |reply| Request::Group(GroupRequest::Fork(which, wanted, reply));
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn list_snapshots(State(api): State<Api>, which: Name) -> Answer<Vec<GroupSnapshotDocument>> {
     let Path(which) = which?;
     let request = |reply| Request::Group(GroupRequest::Snapshots(which, reply));
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn take_snapshot(
@@ -77,14 +77,14 @@ async fn take_snapshot(
     let Path(which) = which?;
     let wanted = parse_or_default(&body?, "{\"name\": \"before-upgrade\"}")?;
     let request = |reply| Request::Group(GroupRequest::TakeSnapshot(which, wanted, reply));
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn restore(State(api): State<Api>, which: Name, body: Body) -> Answer<OperationDocument> {
     let Path(which) = which?;
     let wanted = parse(&body?, "{\"snapshot\": \"before-upgrade\"}")?;
     let request = |reply| Request::Group(GroupRequest::Restore(which, wanted, reply));
-    Ok(Json(api.control.ask(request).await?))
+    Ok(Json(api.control.call(request).await?))
 }
 
 async fn regroup(State(api): State<Api>, name: Name, body: Body) -> Answer<RegroupedDocument> {
@@ -92,7 +92,7 @@ async fn regroup(State(api): State<Api>, name: Name, body: Body) -> Answer<Regro
     let wanted = parse(&body?, "{\"with\": [\"db-log\"]}")?;
     Ok(Json(
         api.control
-            .ask(|reply| MemberRequest::Regroup(wanted, reply).about(name))
+            .call(|reply| MemberRequest::Regroup(wanted, reply).about(name))
             .await?,
     ))
 }

@@ -11,6 +11,7 @@ use world::sync::{OwnedSemaphorePermit, Semaphore};
 use super::Api;
 use super::error::ApiError;
 use crate::control::REQUESTS_MAX;
+use crate::control::Reason;
 
 /// Permits for requests that are running or wait in a shard. Without one, a request gets `busy`.
 #[derive(Clone, Debug)]
@@ -64,7 +65,7 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
     let Some(slot) = api.slots.acquire_now(kind) else {
         let error = ApiError::new(
             StatusCode::SERVICE_UNAVAILABLE,
-            "busy",
+            Reason::Busy,
             "too many requests are in progress; try again shortly",
         );
         return ([(header::RETRY_AFTER, "1")], error).into_response();
@@ -89,7 +90,7 @@ async fn finish(answer: impl Future<Output = Response> + Send + 'static) -> Resp
     let answered = tokio::spawn(answer).await;
     answered.unwrap_or_else(|error| {
         let status = StatusCode::INTERNAL_SERVER_ERROR;
-        ApiError::new(status, "failed", error.to_string()).into_response()
+        ApiError::new(status, Reason::Failed, error.to_string()).into_response()
     })
 }
 
@@ -98,7 +99,7 @@ fn refusal(api: &Api, headers: &HeaderMap, kind: Kind) -> Option<Response> {
     if kind == Kind::Change && headers.contains_key(header::ORIGIN) {
         let error = ApiError::new(
             StatusCode::FORBIDDEN,
-            "forbidden",
+            Reason::Forbidden,
             "requests from web pages are not allowed to make changes",
         );
         return Some(error.into_response());
@@ -111,7 +112,7 @@ fn refusal(api: &Api, headers: &HeaderMap, kind: Kind) -> Option<Response> {
             .is_some_and(|it| is_rebindable(it, &api.allowed_hosts))
     {
         let text = "an API without a token does not accept this `Host`; use 127.0.0.1 or localhost, add the name to `servers.api.allowed_hosts`, or set `servers.api.token_file`";
-        return Some(ApiError::new(StatusCode::FORBIDDEN, "forbidden", text).into_response());
+        return Some(ApiError::new(StatusCode::FORBIDDEN, Reason::Forbidden, text).into_response());
     }
     let token = api.token.as_ref()?;
     let offered = headers
@@ -123,7 +124,7 @@ fn refusal(api: &Api, headers: &HeaderMap, kind: Kind) -> Option<Response> {
     }
     let error = ApiError::new(
         StatusCode::UNAUTHORIZED,
-        "unauthorized",
+        Reason::Unauthorized,
         "the API requires a token (`servers.api.token`): set GLIDEFS_API_TOKEN for `glidefs`, or send the header `Authorization: Bearer TOKEN`",
     );
     let mut response = error.into_response();

@@ -1,5 +1,6 @@
 //! The OpenAPI document. Schemas are derived from the request and response types.
 
+use glidefs_client::types::OperationStatus;
 use serde_json::{Value, json};
 use utoipa::{PartialSchema, ToSchema};
 
@@ -77,8 +78,8 @@ const ROUTES: &[(&str, &str, Schema, Schema, Schema)] = &[
     ("get /api/salvage/{id}", "List their ranges", of::<RangesQuery>, NONE, of::<SalvageRanges>),
     ("get /api/salvage/{id}/data", "Read their bytes", of::<DataQuery>, NONE, NONE),
     ("post /api/gc", "Collect garbage", NONE, of::<GcDocument>, OPERATION),
-    ("get /api/operations", "List operations", NONE, NONE, list::<OperationDocument>),
-    ("get /api/operations/{id}", "Show an operation", NONE, NONE, OPERATION),
+    ("get /api/operations", "List operations", NONE, NONE, list::<OperationStatus>),
+    ("get /api/operations/{id}", "Show an operation", NONE, NONE, of::<OperationStatus>),
 ];
 
 pub(super) fn document() -> Value {
@@ -103,13 +104,18 @@ pub(super) fn document() -> Value {
         }
         paths[path][method] = operation;
     }
+    let mut schemas = json!(std::collections::BTreeMap::from_iter(all));
+    // The released Rust type of an error has no field for its reason.
+    schemas["Reason"] = json!(Reason::schema());
+    schemas["ErrorBody"]["properties"]["reason"] = json!({"$ref": "#/components/schemas/Reason"});
+    schemas["ErrorBody"]["required"] = json!(["kind", "reason", "message"]);
     json!({
         "openapi": "3.1.0",
         "info": {"title": "GlideFS", "version": env!("CARGO_PKG_VERSION")},
         "paths": paths,
         "security": [{"token": []}, {}],
         "components": {
-            "schemas": std::collections::BTreeMap::from_iter(all),
+            "schemas": schemas,
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     })

@@ -110,7 +110,7 @@ pub(super) async fn list_journals(State(api): State<Api>) -> Answer<Vec<Durabili
 async fn send<T>(api: &Api, request: impl FnOnce(Reply<T>) -> PlacementRequest) -> Answer<T> {
     Ok(Json(
         api.control
-            .ask(|reply| Request::Placement(request(reply)))
+            .call(|reply| Request::Placement(request(reply)))
             .await?,
     ))
 }

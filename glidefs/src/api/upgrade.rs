@@ -6,7 +6,7 @@ use glidefs_client::types::UpgradeDocument;
 use world::sync::{Sender, oneshot};
 
 use super::{Answer, Api};
-use crate::control::{ControlError, ControlErrorKind, Reply};
+use crate::control::{ControlError, ControlErrorKind, Reply, RequestError};
 
 /// Sends upgrade requests to the daemon, which replies before it replaces the process.
 pub type Upgrades = Sender<Reply<UpgradeDocument>>;
@@ -28,7 +28,7 @@ pub(super) async fn upgrade(State(api): State<Api>) -> Answer<UpgradeDocument> {
     }
     let ending = |_gone| {
         let text = "the server is shutting down or has already been replaced; see `glidefs status`";
-        ControlError::new(ControlErrorKind::Unavailable, text)
+        RequestError::shutting_down().reworded(|_| text.to_owned())
     };
     Ok(Json(answer.await.map_err(ending)??))
 }

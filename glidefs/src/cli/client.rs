@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use glidefs_client::{Binary, Call};
+use glidefs_client::{Binary, Call, ResponseError};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 
 use super::Remote;
-use crate::api::{ErrorDocument, HealthDocument};
+use crate::api::HealthDocument;
 use crate::config::{Environment, Secret};
 use crate::control::ExportDocument;
 use crate::program::Failure;
@@ -52,7 +52,8 @@ pub(super) enum Said<T> {
 /// An error response.
 #[derive(Debug)]
 pub(super) struct Refusal {
-    pub(super) status: StatusCode,
+    /// The export or other resource does not exist.
+    pub(super) is_not_found: bool,
     pub(super) message: String,
     pub(super) export: Option<Box<ExportDocument>>,
     /// All members, if the error concerns a member of a group.
@@ -200,15 +201,15 @@ impl<'a> Client<'a> {
 
 /// Parses an error response.
 fn refusal(status: StatusCode, bytes: &[u8]) -> Refusal {
-    match serde_json::from_slice::<ErrorDocument>(bytes) {
-        Ok(document) => Refusal {
-            status,
-            message: document.error.message,
-            export: document.error.export,
-            members: document.error.members,
+    match ResponseError::parse(status, bytes) {
+        Some(error) => Refusal {
+            is_not_found: error.is_not_found(),
+            message: error.message,
+            export: error.export,
+            members: error.members,
         },
-        Err(_not_ours) => Refusal {
-            status,
+        None => Refusal {
+            is_not_found: false,
             message: match serde_json::from_slice::<HealthDocument>(bytes) {
                 Ok(health) => format!("the server is unhealthy: {}", health.status),
                 Err(_) => format!("{status}: {}", String::from_utf8_lossy(bytes)),

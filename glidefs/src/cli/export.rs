@@ -3,8 +3,6 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hyper::StatusCode;
-
 use glidefs_client::{Call, Export, IfJournalLost, Scope, server};
 
 use super::cached::run as run_cached;
@@ -216,7 +214,7 @@ fn find(named: &Named) -> Result<Option<ExportDocument>, Failure> {
     let client = Client::new(&named.remote)?;
     match block_on(client.send(Export::named(&named.name).get()))? {
         Said::Yes(export) => Ok(Some(export)),
-        Said::No(refusal) if refusal.status == StatusCode::NOT_FOUND => Ok(None),
+        Said::No(refusal) if refusal.is_not_found => Ok(None),
         Said::No(refusal) => Err(refusal.into_failure()),
     }
 }

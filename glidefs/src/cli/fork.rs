@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use hyper::StatusCode;
 use serde::Serialize;
 
 use glidefs_client::Export;
@@ -85,9 +84,7 @@ async fn grown(client: &Client<'_>, root: &str) -> Result<Tree, Failure> {
         let forks = match direct_forks(client, &name).await? {
             Said::Yes(forks) => forks,
             // It was deleted since its parent listed it.
-            Said::No(refusal) if refusal.status == StatusCode::NOT_FOUND && name != root => {
-                Forks::default()
-            }
+            Said::No(refusal) if refusal.is_not_found && name != root => Forks::default(),
             Said::No(refusal) => return Err(refusal.into_failure()),
         };
         left.extend(

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use glidefs_doors::image::{self, Format, Location};
-use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -55,7 +54,7 @@ impl Transfer {
         let (format, size_bytes) =
             image::inspect(&file, self.format).map_err(|error| self.bad_file(&error))?;
         match block_on(client.send(export.get()))? {
-            Said::No(refusal) if refusal.status != StatusCode::NOT_FOUND => {
+            Said::No(refusal) if !refusal.is_not_found => {
                 return Err(refusal.into_failure());
             }
             Said::Yes(it) if it.role != "deleted" => return Err(self.exists()),

@@ -117,7 +117,9 @@ impl FullConfig {
 
     pub(crate) fn warnings(&self) -> Vec<String> {
         let mut warnings = self.base.warnings();
-        if self.api.token.is_none() && !warnings.iter().any(|it| it.contains("servers.api.token")) {
+        // The base settings have a stronger warning for the other cases.
+        let is_private = self.api.address.ip().is_loopback() && self.nbd.guest_users_from.is_none();
+        if self.api.token.is_none() && is_private {
             warnings.push("the API has no token, so every user on this host can purge volumes; set `servers.api.token_file`".to_owned());
         }
         warnings

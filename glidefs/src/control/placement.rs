@@ -1,5 +1,9 @@
 //! Requests and responses that an orchestrator uses to place VMs.
 
+use std::collections::BTreeMap;
+
+use glidefs_client::types::Reason;
+
 use super::{
     AcceptLossDocument, CachedDocument, ConfirmDocument, DurabilityDocument, DurabilityMode,
     ExportDocument, GuestDocument, PromoteDocument, Reply,
@@ -43,13 +47,18 @@ pub enum PlacementRequest {
     Fence(String, super::FenceDocument, Reply<ExportDocument>),
     /// Compares the map of a volume or `VOLUME@SNAPSHOT` with that of another.
     Diff(String, super::DiffQuery, Reply<super::DiffDocument>),
+    /// Lists the reasons of the operations that failed, by ID.
+    FailedOperations(Reply<BTreeMap<String, Reason>>),
 }
 
 impl PlacementRequest {
     /// The export whose shard handles the request. `None`: all shards do.
     pub(crate) fn export(&self) -> Option<&str> {
         match self {
-            Self::ListCached(_) | Self::ListJournals(_) | Self::AllowFormats(..) => None,
+            Self::ListCached(_)
+            | Self::ListJournals(_)
+            | Self::AllowFormats(..)
+            | Self::FailedOperations(_) => None,
             Self::Cached(name, _)
             | Self::Detach(name, _)
             | Self::Space(name, _)

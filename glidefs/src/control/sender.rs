@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use world::sync::{OwnedSemaphorePermit, Receiver, Semaphore, Sender, channel, oneshot};
 
-use super::{ControlError, ControlErrorKind, ExportDocument, PrepareDocument, Reply, Request};
+use super::{
+    ControlError, ControlErrorKind, Envelope, ExportDocument, PrepareDocument, Reply, Request,
+    RequestError, Responder,
+};
 
 /// Requests that wait for the shard. A full queue makes the API wait.
 pub const CONTROL_QUEUE_MAX: usize = 64;
@@ -17,20 +20,35 @@ const PREPARATIONS_MAX: usize = REQUESTS_MAX;
 /// Sends control requests to a shard.
 #[derive(Clone, Debug)]
 pub struct Control {
-    sender: Sender<Request>,
+    queue: Queue,
     preparations: Arc<Semaphore>,
+}
+
+#[derive(Clone, Debug)]
+enum Queue {
+    /// The released form, whose errors have only their kind.
+    Requests(Sender<Request>),
+    Envelopes(Sender<Envelope>),
 }
 
 impl Control {
     /// Returns the sender, and the receiver for the shard.
     pub fn new() -> (Self, Receiver<Request>) {
         let (sender, receiver) = channel(CONTROL_QUEUE_MAX);
-        let preparations = Arc::new(Semaphore::new(PREPARATIONS_MAX));
-        let control = Self {
-            sender,
-            preparations,
-        };
-        (control, receiver)
+        (Self::over(Queue::Requests(sender)), receiver)
+    }
+
+    /// Like [`Self::new`], and errors keep their reasons.
+    pub(crate) fn with_reasons() -> (Self, Receiver<Envelope>) {
+        let (sender, receiver) = channel(CONTROL_QUEUE_MAX);
+        (Self::over(Queue::Envelopes(sender)), receiver)
+    }
+
+    fn over(queue: Queue) -> Self {
+        Self {
+            queue,
+            preparations: Arc::new(Semaphore::new(PREPARATIONS_MAX)),
+        }
     }
 
     /// Prepares an export for a promote. Rejected during an upgrade, because the next process would not know that the
@@ -40,14 +58,19 @@ impl Control {
         name: String,
         wanted: PrepareDocument,
     ) -> Result<ExportDocument, ControlError> {
+        Ok(self.call_prepare(name, wanted).await?)
+    }
+
+    pub(crate) async fn call_prepare(
+        &self,
+        name: String,
+        wanted: PrepareDocument,
+    ) -> Result<ExportDocument, RequestError> {
         let Ok(_underway) = self.preparations.try_acquire() else {
             let text = "the server is being upgraded; try again shortly";
-            return Err(ControlError::new(
-                ControlErrorKind::Unavailable,
-                text.to_owned(),
-            ));
+            return Err(RequestError::new(ControlErrorKind::Unavailable, text));
         };
-        self.ask(|reply| Request::Prepare(name, wanted, reply))
+        self.call(|reply| Request::Prepare(name, wanted, reply))
             .await
     }
 
@@ -64,19 +87,28 @@ impl Control {
         &self,
         request: impl FnOnce(Reply<T>) -> Request,
     ) -> Result<T, ControlError> {
-        let (reply, answer) = oneshot::channel();
-        self.sender
-            .send(request(reply))
-            .await
-            .map_err(|_gone| ControlError::stopping())?;
-        answer.await.map_err(|_gone| ControlError::stopping())?
+        Ok(self.call(request).await?)
     }
-}
 
-impl Control {
+    /// Like [`Self::ask`], with the reason of an error.
+    pub(crate) async fn call<T>(
+        &self,
+        request: impl FnOnce(Reply<T>) -> Request,
+    ) -> Result<T, RequestError> {
+        let ((reply, answer), (responder, mut reason)) = (oneshot::channel(), Responder::new());
+        self.pass(request(reply), responder).await;
+        let answer = answer
+            .await
+            .map_err(|_gone| RequestError::shutting_down())?;
+        answer.map_err(|error| RequestError::from(error).because(reason.try_recv().ok()))
+    }
+
     /// Forwards a request with its own reply channel. If the shard has stopped, the requester sees that channel close.
-    pub(crate) async fn pass(&self, request: Request) {
-        drop(self.sender.send(request).await);
+    pub(crate) async fn pass(&self, request: Request, responder: Responder) {
+        match &self.queue {
+            Queue::Requests(sender) => drop(sender.send(request).await),
+            Queue::Envelopes(sender) => drop(sender.send(Envelope { request, responder }).await),
+        }
     }
 }
 

@@ -27,7 +27,7 @@ use super::handover::Baton;
 use super::host::Host;
 use super::settings::{self, StoreSettings};
 use crate::config::FullConfig;
-use crate::control::{Control, ExportDocument, Request};
+use crate::control::{Control, Envelope, ExportDocument};
 use crate::export::context::shard_map::ShardMap;
 
 use crate::export::registry::Registry;
@@ -106,7 +106,7 @@ struct Plan {
     shard: ShardConfig,
     prepare_on_connect: bool,
     publishing: settings::Publishing,
-    requests: Receiver<Request>,
+    requests: Receiver<Envelope>,
     orders: Orders,
     ready: Option<oneshot::Sender<Vec<Address>>>,
     edge: Handle,
@@ -128,7 +128,7 @@ struct Beside {
 impl ShardThreads {
     pub(super) fn start(
         config: &FullConfig,
-        requests: Receiver<Request>,
+        requests: Receiver<Envelope>,
         mut orders: Orders,
         edge: &Handle,
     ) -> Result<Self, Failure> {
@@ -282,16 +282,17 @@ async fn first_ended(
 
 /// Each shard's request queue. With several shards, a switchboard routes the requests to them.
 fn controls(
-    requests: Receiver<Request>,
+    requests: Receiver<Envelope>,
     siblings: &[ShardMap],
     edge: &Handle,
-) -> Vec<Receiver<Request>> {
+) -> Vec<Receiver<Envelope>> {
     if siblings.len() == 1 {
         return vec![requests];
     }
-    let (controls, of_each): (Vec<Control>, _) = siblings.iter().map(|_| Control::new()).unzip();
+    let (controls, of_each): (Vec<Control>, _) =
+        siblings.iter().map(|_| Control::with_reasons()).unzip();
     let switchboard = Switchboard::new(controls, siblings[0].clone());
-    edge.spawn(async move { switchboard.serve(requests).await });
+    edge.spawn(async move { switchboard.serve_queue(requests).await });
     of_each
 }
 
@@ -388,7 +389,7 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
         });
     }
     let answering = Rc::clone(&shard);
-    world.spawn(async move { answering.serve_control(plan.requests).await });
+    world.spawn(async move { answering.serve_queue(plan.requests).await });
     clients
         .into_iter()
         .for_each(|client| server.take_up(client));

@@ -11,11 +11,11 @@ use world::sync::Semaphore;
 
 use blockcache::{Epoch, Id, LocalVolume, Seq};
 use glidefs_nbd::device::ConnectError;
-use glidefs_volume::{Limits, RootView, VolumeError, VolumeState};
+use glidefs_volume::{Limits, RootView, VolumeState};
 
 use crate::control::{
-    ControlError, ControlErrorKind, ExportDocument, GroupRequest, OperationDocument,
-    PlacementRequest, PutDocument, Reply, Request, ServerDocument,
+    ControlErrorKind, Envelope, ExportDocument, GroupRequest, OperationDocument, PlacementRequest,
+    PutDocument, Reason, Request, RequestError, Responder, ServerDocument,
 };
 use crate::export::document::{of_export, of_parts, owner_text, to_limits};
 use crate::export::group::Scope::Group;
@@ -24,9 +24,12 @@ use crate::export::open::confirm::confirm;
 use crate::export::open::decide::Seen;
 use crate::export::open::options::{IfJournalLost::Refuse, OpenOptions, Purpose};
 use crate::export::prefetch::boot;
-use crate::export::read::frames::is_temporary;
+
 use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
+use crate::shard::errors::{
+    conflict, members, no_export, not_published, not_writable, reason_of, refusal, unavailable,
+};
 use crate::shard::loss::{accept_loss, has_more, is_ahead};
 use crate::shard::meters::meters;
 use crate::shard::stored::list_stored;
@@ -46,7 +49,7 @@ const PAGE: u64 = blockcache::PAGE_BYTES;
 /// The largest volume size: 2^53 bytes, up to which an `f64` represents every integer.
 const VOLUME_BYTES_MAX: f64 = 9_007_199_254_740_992.0;
 
-pub(super) type Answer<T> = Result<T, ControlError>;
+pub(super) type Answer<T> = Result<T, RequestError>;
 
 #[derive(Debug)]
 pub(super) struct Answers<W: World> {
@@ -68,7 +71,7 @@ impl<W: World> Answers<W> {
 
     /// Spawns a task for the request and never waits. An unresponsive store can stall requests for minutes, and the
     /// service manager would kill the server if watchdog checks queued behind them.
-    pub(super) fn answer(&self, request: Request) {
+    pub(super) fn answer(&self, Envelope { request, responder }: Envelope) {
         // A VM is paused if its lease renewal queues behind drains.
         let is_quick = waits_for_nothing(&request)
             || matches!(
@@ -77,6 +80,7 @@ impl<W: World> Answers<W> {
                     PlacementRequest::Confirm(..)
                         | PlacementRequest::ListJournals(_)
                         | PlacementRequest::AllowFormats(..)
+                        | PlacementRequest::FailedOperations(_)
                 )
             );
         if self.asked.get() >= ASKED_MAX && !is_quick {
@@ -93,7 +97,7 @@ impl<W: World> Answers<W> {
                 None => None,
                 Some(slots) => slots.acquire_owned().await.ok(),
             };
-            Box::pin(perform(&registry, request)).await;
+            Box::pin(perform(&registry, request, responder)).await;
             drop(slot);
             asked.set(asked.get() - 1);
         });
@@ -144,74 +148,91 @@ fn waits_for_nothing(request: &Request) -> bool {
     )
 }
 
-async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request) {
+#[expect(clippy::too_many_lines, reason = "one arm for each request")]
+async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request, responder: Responder) {
     match request {
-        Request::List(reply) => send(reply, Ok(list(registry))),
+        Request::List(reply) => responder.send(reply, Ok(list(registry))),
         Request::ListStored(after, beside, reply) => {
             let here = [beside, list(registry)].concat();
-            send(reply, list_stored(registry, here, &after).await);
+            responder.send(reply, list_stored(registry, here, &after).await);
         }
-        Request::Get(name, reply) => send(reply, get(registry, &name).await),
-        Request::Put(name, wanted, reply) => send(reply, put(registry, &name, &wanted).await),
-        Request::Delete(name, how, reply) => send(reply, delete::run(registry, &name, &how).await),
-        Request::Purge(name, how, reply) => send(reply, purge::run(registry, &name, &how).await),
+        Request::Get(name, reply) => responder.send(reply, get(registry, &name).await),
+        Request::Put(name, wanted, reply) => {
+            responder.send(reply, put(registry, &name, &wanted).await);
+        }
+        Request::Delete(name, how, reply) => {
+            responder.send(reply, delete::run(registry, &name, &how).await);
+        }
+        Request::Purge(name, how, reply) => {
+            responder.send(reply, purge::run(registry, &name, &how).await);
+        }
         Request::AcceptLoss(name, wanted, reply) => {
-            send(reply, accept_loss(registry, &name, &wanted, Refuse).await);
+            responder.send(reply, accept_loss(registry, &name, &wanted, Refuse).await);
         }
-        Request::Drain(name, reply) => send(reply, drain_with_boot(registry, &name).await),
-        Request::DrainOnly(name, reply) => send(reply, explicit_drain(registry, &name).await),
+        Request::Drain(name, reply) => {
+            responder.send(reply, drain_with_boot(registry, &name).await);
+        }
+        Request::DrainOnly(name, reply) => {
+            responder.send(reply, explicit_drain(registry, &name).await);
+        }
         Request::Prepare(name, wanted, reply) => {
-            send(reply, prepare::run(registry, &name, &wanted).await);
+            responder.send(reply, prepare::run(registry, &name, &wanted).await);
         }
         Request::Warm(name, wanted, reply) => {
-            send(reply, warm::run(registry, &name, &wanted).await);
+            responder.send(reply, warm::run(registry, &name, &wanted).await);
         }
-        Request::Begin(wanted, reply) => send(reply, background::run(registry, wanted)),
+        Request::Begin(wanted, reply) => responder.send(reply, background::run(registry, wanted)),
         Request::Promote(name, how, reply) => {
             let promoted = promote::run(registry, &name, &how, Refuse, Group);
-            send(reply, promoted.await);
+            responder.send(reply, promoted.await);
         }
-        Request::Placement(request) => Box::pin(placement::perform(registry, request)).await,
-        Request::Snapshots(name, reply) => send(reply, snapshots::list(registry, &name).await),
+        Request::Placement(request) => {
+            Box::pin(placement::perform(registry, request, responder)).await;
+        }
+        Request::Snapshots(name, reply) => {
+            responder.send(reply, snapshots::list(registry, &name).await);
+        }
         Request::Snapshot(name, snapshot, reply) => {
-            send(reply, snapshots::get(registry, &name, &snapshot).await);
+            responder.send(reply, snapshots::get(registry, &name, &snapshot).await);
         }
         Request::TakeSnapshot(name, wanted, reply) => {
-            send(reply, snapshots::take(registry, &name, wanted, Group).await);
+            responder.send(reply, snapshots::take(registry, &name, wanted, Group).await);
         }
         Request::DeleteSnapshot(name, snapshot, reply) => {
             let deleted = snapshots::delete(registry, &name, &snapshot, Group);
-            send(reply, deleted.await);
+            responder.send(reply, deleted.await);
         }
         Request::RenewData(name, wanted, reply) => {
-            send(reply, renew::run(registry, &name, wanted).await);
+            responder.send(reply, renew::run(registry, &name, wanted).await);
         }
         Request::PruneSnapshots(name, how, reply) => {
-            send(reply, snapshots::prune(registry, &name, how).await);
+            responder.send(reply, snapshots::prune(registry, &name, how).await);
         }
         Request::Restore(name, wanted, reply) => {
-            send(reply, restore::restore(registry, &name, wanted).await);
+            responder.send(reply, restore::restore(registry, &name, wanted).await);
         }
         Request::Forks(name, after, reply) => {
-            send(reply, forks::list(registry, &name, &after).await);
+            responder.send(reply, forks::list(registry, &name, &after).await);
         }
         Request::Fork(name, wanted, reply) => {
-            send(reply, forks::fork(registry, &name, &wanted).await);
+            responder.send(reply, forks::fork(registry, &name, &wanted).await);
         }
-        Request::Salvage(reply) => send(reply, Ok(salvage::list(registry))),
+        Request::Salvage(reply) => responder.send(reply, Ok(salvage::list(registry))),
         Request::SalvageRanges(id, from, reply) => {
-            send(reply, salvage::ranges(registry, &id, from).await);
+            responder.send(reply, salvage::ranges(registry, &id, from).await);
         }
         Request::SalvageData(id, at, len, reply) => {
-            send(reply, salvage::data(registry, &id, at, len).await);
+            responder.send(reply, salvage::data(registry, &id, at, len).await);
         }
-        Request::Gc(wanted, reply) => send(reply, gc::run(registry, &wanted)),
-        Request::Operations(reply) => send(reply, Ok(registry.context().operations.all())),
-        Request::Operation(id, reply) => send(reply, operation(registry, &id)),
-        Request::DrainAll(reply) => send(reply, Ok(drain_all(registry).await)),
-        Request::Server(reply) => send(reply, Ok(server(registry))),
-        Request::Meters(reply) => send(reply, Ok(meters(registry))),
-        Request::Group(request) => Box::pin(groups::perform(registry, request)).await,
+        Request::Gc(wanted, reply) => responder.send(reply, gc::run(registry, &wanted)),
+        Request::Operations(reply) => {
+            responder.send(reply, Ok(registry.context().operations.all()));
+        }
+        Request::Operation(id, reply) => responder.send(reply, operation(registry, &id)),
+        Request::DrainAll(reply) => responder.send(reply, Ok(drain_all(registry).await)),
+        Request::Server(reply) => responder.send(reply, Ok(server(registry))),
+        Request::Meters(reply) => responder.send(reply, Ok(meters(registry))),
+        Request::Group(request) => Box::pin(groups::perform(registry, request, responder)).await,
     }
 }
 
@@ -223,13 +244,8 @@ fn operation<W: World>(registry: &Registry<W>, id: &str) -> Answer<OperationDocu
             "operation `{}` is unknown: its result has expired, or it ran before the last restart",
             id.escape_debug()
         );
-        ControlError::new(ControlErrorKind::NotFound, text)
+        RequestError::new(ControlErrorKind::NotFound, text)
     })
-}
-
-pub(super) fn send<T>(reply: Reply<T>, answer: Answer<T>) {
-    // The caller may have disconnected, which is harmless.
-    drop(reply.send(answer));
 }
 
 /// Open exports, and volumes that the log knows. Not the whole store: metrics call this.
@@ -297,7 +313,7 @@ async fn put<W: World>(
     let limits = wanted.limits.map(to_limits).transpose();
     let limits = limits.map_err(|why| {
         let text = format!("invalid limits for `{name}`: {why}");
-        ControlError::new(ControlErrorKind::Invalid, text)
+        RequestError::new(ControlErrorKind::Invalid, text)
     })?;
     let options = OpenOptions {
         create_bytes: size_bytes,
@@ -306,10 +322,10 @@ async fn put<W: World>(
     };
     let (_door, export) = open(registry, name, options).await?;
     if let Some(why) = export.halted().filter(|_| export.role() == Role::Damaged) {
-        return Err(conflict(&export, &format!("is read-only: {why}")));
+        return Err(not_writable(&export, &format!("is read-only: {why}")));
     }
     if export.role() != Role::ReadWrite {
-        return Err(conflict(
+        return Err(not_writable(
             &export,
             "is owned by another node; promote it here first",
         ));
@@ -324,16 +340,16 @@ async fn put<W: World>(
         return Err(error);
     }
     if let Some(size_bytes) = size_bytes {
-        grow(&export, size_bytes).await.map_err(unavailable)?;
+        grow(&export, size_bytes).await?;
     }
     if let Some(limits) = limits {
-        limit(&export, limits).await.map_err(unavailable)?;
+        limit(&export, limits).await?;
     }
     Ok(of_export(&export))
 }
 
 /// Sets the rate limits, and returns once they are published and in effect.
-async fn limit<W: World>(export: &Export<W>, limits: Limits) -> Result<(), String> {
+async fn limit<W: World>(export: &Export<W>, limits: Limits) -> Answer<()> {
     // Limits from an earlier failed request may still be pending, and would take effect after this response.
     let is_so = export.root().is_some_and(|root| root.limits == limits);
     if is_so && export.orders.limits().is_none() {
@@ -345,12 +361,12 @@ async fn limit<W: World>(export: &Export<W>, limits: Limits) -> Result<(), Strin
 }
 
 /// Returns once the size is published.
-async fn grow<W: World>(export: &Export<W>, size_bytes: u64) -> Result<(), String> {
+async fn grow<W: World>(export: &Export<W>, size_bytes: u64) -> Answer<()> {
     let coming = export.orders.may_have();
     if size_bytes < coming {
-        return Err(format!(
+        return Err(unavailable(format!(
             "an earlier resize to {coming} bytes was sent to the store and may still take effect; try again when the store is available"
-        ));
+        )));
     }
     if size_bytes == export.size_bytes() {
         // Cancel any larger size that is still pending from an earlier request.
@@ -364,7 +380,9 @@ async fn grow<W: World>(export: &Export<W>, size_bytes: u64) -> Result<(), Strin
     wait_for(export, failures, is_decided).await?;
     match export.size_bytes() >= size_bytes {
         true => Ok(()),
-        false => Err("a concurrent request specified a different size".to_owned()),
+        false => Err(unavailable(
+            "a concurrent request specified a different size".to_owned(),
+        )),
     }
 }
 
@@ -373,26 +391,32 @@ pub(super) async fn wait_for<W: World>(
     export: &Export<W>,
     failures: u64,
     done: impl Fn() -> bool,
-) -> Result<(), String> {
+) -> Answer<()> {
     loop {
         let news = export.orders.news.notified();
         if done() {
             return Ok(());
         }
         if let Some(why) = export.halted() {
-            return Err(why);
+            return Err(not_published([export], why));
         }
         if export.orders.failures() > failures {
-            return Err(export.orders.last_failure());
+            return Err(not_published([export], export.orders.last_failure()));
         }
         news.await;
     }
 }
 
+/// Returns once all acknowledged writes of these exports are published.
+pub(super) async fn publish<W: World>(exports: &[Rc<Export<W>>]) -> Answer<()> {
+    let drained = group::drain(exports).await;
+    drained.map_err(|why| not_published(exports.iter().map(Rc::as_ref), why))
+}
+
 /// Drains and detaches the export now, along with the rest of its group.
 pub(super) async fn leave<W: World>(registry: &Registry<W>, export: &Rc<Export<W>>) -> Answer<()> {
     if registry.context().closing.get() {
-        return Err(unavailable("the server is shutting down".to_owned()));
+        return Err(RequestError::shutting_down());
     }
     check_unused(export)?;
     let together = export.together();
@@ -400,17 +424,15 @@ pub(super) async fn leave<W: World>(registry: &Registry<W>, export: &Rc<Export<W
         let text = format!(
             "cannot be released: writes to its unpublished fork `{fork}` are missing from this node's cache; accept their loss (`glidefs export accept-loss {fork}`, with the `--kept-seq` that `glidefs export get {fork}` shows), or delete the fork (`glidefs export delete {fork} --accept-loss`)"
         );
-        return Err(conflict(export, &text));
+        return Err(conflict(export, &text).because(Reason::WritesLost));
     }
-    let drained = group::drain(&together).await;
-    drained.map_err(unavailable)?;
+    publish(&together).await?;
     // A stopped log cannot publish a pending fork, so the detach would wait for it forever.
     let checked = registry.context().cache.check();
     checked.map_err(|error| unavailable(error.to_string()))?;
     let failures = export.orders.failures();
     export.orders.leave();
-    let left = wait_for(export, failures, || export.role() == Role::Closed);
-    left.await.map_err(unavailable)
+    wait_for(export, failures, || export.role() == Role::Closed).await
 }
 
 /// Fails if the export or another member of its group has clients. The error includes every member's status.
@@ -419,7 +441,7 @@ pub(super) fn check_unused<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
         return Ok(());
     }
     if export.clients.count() > 0 {
-        return Err(conflict(export, "has clients; disconnect them first"));
+        return Err(conflict(export, "has clients; disconnect them first").because(Reason::InUse));
     }
     let all = export.together();
     let used = all.iter().filter(|it| it.clients.count() > 0);
@@ -430,7 +452,7 @@ pub(super) fn check_unused<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
         "can only be released with its whole group, and other members have clients: {}; disconnect them first",
         used.join(", ")
     );
-    Err(conflict(export, &text))
+    Err(conflict(export, &text).because(Reason::InUse))
 }
 
 /// Returns once all writes acknowledged before the call are published, including those of other group members.
@@ -454,23 +476,21 @@ pub(super) async fn drain<W: World>(registry: &Registry<W>, name: &str) -> Answe
         // left here.
         if local().is_some_and(|it| it.damage.is_some()) {
             error.kind = ControlErrorKind::Unavailable;
+            error.cause = Some(Reason::WritesLost);
         }
         error
     })?;
     // Unlock the name, so that clients can connect during the drain.
     drop(door);
     if let (Role::ReadOnly | Role::Prepared, Some(root)) = (export.role(), export.root()) {
-        return Err(ControlError {
-            export: Some(Box::new(of_export(&export))),
-            ..ControlError::new(ControlErrorKind::Conflict, drain_there(name, &root))
-        });
+        return Err(drain_there(name, &root).with_export(of_export(&export)));
     }
-    let drained = group::drain(&export.together()).await;
-    drained.map_err(|why| ControlError {
-        kind: ControlErrorKind::Unavailable,
-        message: format!("not drained, retrying: {why}"),
-        export: Some(Box::new(of_export(&export))),
+    let drained = publish(&export.together()).await;
+    drained.map_err(|error| RequestError {
         members: members(&export),
+        ..error
+            .reworded(|why| format!("not drained, retrying: {why}"))
+            .with_export(of_export(&export))
     })?;
 
     Ok(of_export(&export))
@@ -510,18 +530,19 @@ fn drained_already<W: World>(
     check_seen(seen)?;
     let document = closed(registry, name, seen)?;
     match seen {
-        Seen::Root(root) if root.state == VolumeState::Open => Err(ControlError {
-            export: Some(Box::new(document)),
-            ..ControlError::new(ControlErrorKind::Conflict, drain_there(name, root))
-        }),
+        Seen::Root(root) if root.state == VolumeState::Open => {
+            Err(drain_there(name, root).with_export(document))
+        }
         _ => Ok(document),
     }
 }
 
 /// The error for a drain on a non-owner. Reporting success could lead the caller to destroy the owner's node.
-fn drain_there(name: &str, root: &RootView) -> String {
+fn drain_there(name: &str, root: &RootView) -> RequestError {
     let owner = owner_text(root.owner.as_ref());
-    format!("`{name}` is owned by {owner}, which may have unpublished writes; drain it there")
+    let text =
+        format!("`{name}` is owned by {owner}, which may have unpublished writes; drain it there");
+    RequestError::new(ControlErrorKind::Conflict, text).because(Reason::NotOwner)
 }
 
 pub(super) async fn open<W: World>(
@@ -537,14 +558,31 @@ pub(super) async fn open<W: World>(
         .filter(|it| options.purpose != Purpose::Serve && it.role() == Role::ReadWrite);
     if let Some(export) = owned {
         let confirmed = Box::pin(confirm(registry.context(), &export)).await;
-        confirmed.map_err(refusal)?;
+        confirmed.map_err(|error| refusal(error).because(reason_of(export.role())))?;
     }
     let mut door = registry.door(name).await;
     if registry.context().closing.get() {
         return Err(refusal(ConnectError::ShuttingDown));
     }
-    let export = Box::pin(registry.opened(&mut door, name, options)).await;
-    Ok((door, export.map_err(refusal)?))
+    let export = open_locked(registry, &mut door, name, options).await?;
+    Ok((door, export))
+}
+
+/// Opens an export whose name the caller has locked.
+pub(super) async fn open_locked<W: World>(
+    registry: &Registry<W>,
+    door: &mut Door,
+    name: &str,
+    options: OpenOptions,
+) -> Answer<Rc<Export<W>>> {
+    let opened = Box::pin(registry.opened(door, name, options)).await;
+    opened.map_err(|error| {
+        // A fenced export stays until its clients leave, and keeps its whole group from opening.
+        let mut group = door.together().iter().filter_map(|it| registry.get(it));
+        let is_fenced = matches!(error, ConnectError::Refused(_))
+            && group.any(|it| it.role() == Role::Fenced && it.is_used());
+        refusal(error).because(is_fenced.then_some(Reason::Fenced))
+    })
 }
 
 /// Waits, with no timeout, until all writes acknowledged before the call are published. Skips exports that can never
@@ -583,7 +621,7 @@ fn bytes_from_gib(gib: f64) -> Answer<u64> {
     let bytes = (gib * GIB).ceil();
     if !(1.0..=VOLUME_BYTES_MAX).contains(&bytes) {
         let text = format!("`size_gb` must be more than 0 and at most 8388608 (8 PiB), not {gib}");
-        return Err(ControlError::new(ControlErrorKind::Invalid, text));
+        return Err(RequestError::new(ControlErrorKind::Invalid, text));
     }
     #[expect(
         clippy::cast_possible_truncation,
@@ -594,29 +632,12 @@ fn bytes_from_gib(gib: f64) -> Answer<u64> {
     Ok(bytes.next_multiple_of(PAGE))
 }
 
-pub(super) fn conflict<W: World>(export: &Rc<Export<W>>, what: &str) -> ControlError {
-    ControlError {
-        kind: ControlErrorKind::Conflict,
-        message: format!("export `{}` {what}", export.name()),
-        export: Some(Box::new(of_export(export))),
-        members: members(export),
-    }
-}
-
-/// The status of every member of the export's group. Empty for a standalone export.
-fn members<W: World>(export: &Rc<Export<W>>) -> Vec<ExportDocument> {
-    match export.has_fellows() {
-        true => export.together().iter().map(|it| of_export(it)).collect(),
-        false => Vec::new(),
-    }
-}
-
 /// Derives the IDs of a new resource from the request ID and all parameters. A retry thus creates the same resource,
 /// but a different request never does, even if it reuses the request ID by mistake.
 pub(super) fn ids_of_request(asked: &[&str], request: &str) -> Answer<[Id; 2]> {
     if request.is_empty() {
         let text = "`request_id` is empty; omit it, or use a unique value for each request";
-        return Err(ControlError::new(ControlErrorKind::Invalid, text));
+        return Err(RequestError::new(ControlErrorKind::Invalid, text));
     }
     let mut hasher = blake3::Hasher::new_derive_key("glidefs 1 ids of a request");
     for part in asked.iter().chain([&request]) {
@@ -631,46 +652,6 @@ pub(super) fn ids_of_request(asked: &[&str], request: &str) -> Answer<[Id; 2]> {
     let (first, second) = hash.as_bytes().split_at(16);
     let half = |bytes: &[u8]| Id(*bytes.first_chunk().expect("16 of 32"));
     Ok([half(first), half(second)])
-}
-
-/// Converts the error of a store update that the client can retry with the same request ID.
-pub(super) fn volume_failure(error: &VolumeError) -> ControlError {
-    let kind = match error {
-        VolumeError::Vanished { .. } => ControlErrorKind::NotFound,
-        VolumeError::Invalid(_)
-        | VolumeError::Changed { .. }
-        | VolumeError::Exists { .. }
-        | VolumeError::Needed { .. }
-        | VolumeError::Owned { .. } => ControlErrorKind::Conflict,
-        error if is_temporary(error) => {
-            let text = format!("not complete: {error}; try again with the same `request_id`");
-            return unavailable(text);
-        }
-        _ => ControlErrorKind::Failed,
-    };
-    ControlError::new(kind, error.to_string())
-}
-
-/// Neither this node nor the store knows the name.
-pub(super) fn no_export(name: &str) -> ControlError {
-    let text = format!("no export `{name}`; list exports with `glidefs export list --all`");
-    ControlError::new(ControlErrorKind::NotFound, text)
-}
-
-pub(super) fn unavailable(why: String) -> ControlError {
-    ControlError::new(ControlErrorKind::Unavailable, why)
-}
-
-pub(super) fn refusal(error: ConnectError) -> ControlError {
-    let kind = match error {
-        ConnectError::Unknown(_) => ControlErrorKind::NotFound,
-        ConnectError::Invalid(_) => ControlErrorKind::Invalid,
-        ConnectError::Refused(_) => ControlErrorKind::Conflict,
-        ConnectError::Unavailable(_) | ConnectError::Elsewhere(_) | ConnectError::ShuttingDown => {
-            ControlErrorKind::Unavailable
-        }
-    };
-    ControlError::new(kind, error.to_string())
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@ use blockcache::Id;
 use world::World;
 use world::race::{First, race};
 
-use super::answer::{Answer, drain_with_boot, explicit_drain, refusal};
+use super::answer::{Answer, drain_with_boot, explicit_drain};
+use super::errors::refusal;
 use super::{delete, restore};
 use crate::control::{Begin, OperationDocument};
 use crate::export::registry::{Registry, check_name};
@@ -49,8 +50,7 @@ pub(super) fn run<W: World>(
         if ended.is_ok() {
             context.operations.reached(&id, u64::MAX);
         }
-        let error = ended.err().map(|error| error.message);
-        context.operations.end(&id, error, now);
+        context.operations.end(&id, ended.err(), now);
     });
     Ok(operation)
 }

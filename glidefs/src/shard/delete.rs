@@ -7,11 +7,10 @@ use blockcache::{Id, LocalVolume};
 use glidefs_volume::{RootView, VolumeState};
 use world::World;
 
-use super::answer::{
-    Answer, check_seen, check_unused, closed, conflict, leave, refusal, volume_failure,
-};
+use super::answer::{Answer, check_seen, check_unused, closed, leave, open_locked};
+use super::errors::{conflict, refusal, volume_failure};
 use super::loss::{is_ahead, is_loss, not_accepted};
-use crate::control::{ControlError, ControlErrorKind, DeleteQuery, ExportDocument};
+use crate::control::{ControlErrorKind, DeleteQuery, ExportDocument, Reason, RequestError};
 use crate::export::context::ShardContext;
 use crate::export::document::{of_parts, owner_text};
 use crate::export::group::Door;
@@ -177,8 +176,7 @@ async fn closed_behind<W: World>(
     door: &mut Door,
     name: &str,
 ) -> Answer<Option<RootView>> {
-    let export = Box::pin(registry.opened(door, name, OpenOptions::default())).await;
-    let export = export.map_err(refusal)?;
+    let export = open_locked(registry, door, name, OpenOptions::default()).await?;
     close(registry, &export).await?;
     Ok(export.root())
 }
@@ -260,7 +258,7 @@ fn check_alone(name: &str, root: Option<&RootView>) -> Answer<()> {
     let text = format!(
         "`{name}` is a member of group `{group}` and cannot be purged; dissolve the group first with `glidefs group end {group}`"
     );
-    Err(ControlError::new(ControlErrorKind::Conflict, text))
+    Err(RequestError::new(ControlErrorKind::Conflict, text).because(Reason::InGroup))
 }
 
 /// Closes an abandoned fork, so that its sync task stops whatever it is waiting for.
@@ -271,16 +269,14 @@ fn end<W: World>(export: Option<Rc<Export<W>>>) {
 }
 
 /// The error for a root that names this cache as its owner, although this log did not write it.
-fn copied(name: &str, local: Option<&LocalVolume>, root: &RootView) -> ControlError {
+fn copied(name: &str, local: Option<&LocalVolume>, root: &RootView) -> RequestError {
     let (owner, epoch) = (owner_text(root.owner.as_ref()), root.epoch);
-    ControlError {
-        kind: ControlErrorKind::Conflict,
-        message: format!(
-            "`{name}` is open at epoch {epoch} by {owner}. This cache has the same ID, but its log does not contain the volume's last change. Either another server has a copy of this cache directory, the directory was rolled back, or this server crashed while opening the volume. Delete the export on the other server. If there is no other server, promote it here first. To discard only the local data and leave the volume unchanged, run `glidefs export delete {name} --accept-loss`"
-        ),
-        export: Some(Box::new(of_parts(name, local, Some(root)))),
-        members: Vec::new(),
-    }
+    let text = format!(
+        "`{name}` is open at epoch {epoch} by {owner}. This cache has the same ID, but its log does not contain the volume's last change. Either another server has a copy of this cache directory, the directory was rolled back, or this server crashed while opening the volume. Delete the export on the other server. If there is no other server, promote it here first. To discard only the local data and leave the volume unchanged, run `glidefs export delete {name} --accept-loss`"
+    );
+    RequestError::new(ControlErrorKind::Conflict, text)
+        .because(Reason::NotOwner)
+        .with_export(of_parts(name, local, Some(root)))
 }
 
 /// For an unpublished fork, only the log knows the id.
@@ -297,7 +293,7 @@ fn check_meant(name: &str, how: &DeleteQuery, there: Id) -> Answer<()> {
     let text = format!(
         "`{name}` now refers to volume {there}, not the requested volume; it was not deleted"
     );
-    Err(ControlError::new(ControlErrorKind::Conflict, text))
+    Err(RequestError::new(ControlErrorKind::Conflict, text).because(Reason::PreconditionFailed))
 }
 
 async fn forget<W: World>(registry: &Registry<W>, local: &LocalVolume) -> Answer<()> {
@@ -305,7 +301,7 @@ async fn forget<W: World>(registry: &Registry<W>, local: &LocalVolume) -> Answer
         tracing::warn!(export = %local.name, bytes = local.dirty_bytes, from_seq = local.published.0 + 1, to_seq = local.last.0, "unpublished writes dropped from the cache log at the operator's request");
     }
     let forgotten = registry.context().cache.forget(local.id).await;
-    forgotten.map_err(|error| ControlError::new(ControlErrorKind::Failed, error.to_string()))?;
+    forgotten.map_err(|error| RequestError::new(ControlErrorKind::Failed, error.to_string()))?;
     registry.context().siblings.forget(&local.name);
     registry.context().residency.remove(&local.name);
     if let Some(base) = &local.base {

@@ -2,9 +2,8 @@
 
 use world::World;
 
-use super::answer::{
-    Answer, check_seen, conflict, no_export, open, refusal, unavailable, wait_for,
-};
+use super::answer::{Answer, check_seen, open, wait_for};
+use super::errors::{conflict, no_export, not_writable, refusal};
 use crate::control::{DurabilityLevel, DurabilityStatus};
 use crate::export::journal::{self, Journal};
 use crate::export::open::options::OpenOptions;
@@ -57,7 +56,7 @@ async fn set<W: World>(
 ) -> Answer<DurabilityStatus> {
     let (_lock, export) = open(registry, name, OpenOptions::default()).await?;
     if export.role() != Role::ReadWrite {
-        return Err(conflict(
+        return Err(not_writable(
             &export,
             "is not writable on this node; promote it here first",
         ));
@@ -70,9 +69,7 @@ async fn set<W: World>(
     let failures = export.orders.failures();
     let journal = Journal::start(registry.context(), &export.together());
     journal.set_mode(mode);
-    wait_for(&export, failures, || journal.is_recorded(mode))
-        .await
-        .map_err(unavailable)?;
+    wait_for(&export, failures, || journal.is_recorded(mode)).await?;
     Ok(document(&export))
 }
 

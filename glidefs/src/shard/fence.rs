@@ -3,10 +3,12 @@
 use glidefs_volume::{RootView, VolumeState};
 use world::World;
 
-use super::answer::{Answer, no_export, refusal, unavailable, volume_failure};
+use super::answer::Answer;
+use super::errors::{no_export, refusal, unavailable, volume_failure};
 use super::{members, promote};
 use crate::control::{
-    ControlError, ControlErrorKind, ExportDocument, FenceDocument, PromoteDocument, RootDocument,
+    ControlErrorKind, ExportDocument, FenceDocument, PromoteDocument, Reason, RequestError,
+    RootDocument,
 };
 use crate::export::Role;
 use crate::export::document::of_export;
@@ -42,7 +44,9 @@ pub(super) async fn run<W: World>(
             "`{name}` is at epoch {}, not {}, so it was not fenced; check its owner again",
             root.epoch, how.expected_epoch
         );
-        return Err(ControlError::new(ControlErrorKind::Conflict, text));
+        return Err(
+            RequestError::new(ControlErrorKind::Conflict, text).because(Reason::PreconditionFailed)
+        );
     }
     let take = PromoteDocument {
         force: true,

@@ -7,13 +7,13 @@ use glidefs_nbd::device::ConnectError;
 use glidefs_volume::{Fork, ForkView, RootView, VolumeError};
 use world::World;
 
-use super::answer::{
-    Answer, drain, ids_of_request, no_export, refusal, unavailable, volume_failure,
-};
+use super::answer::{Answer, drain, ids_of_request};
+use super::errors::{no_export, refusal, unavailable, volume_failure};
 use super::loss::has_newest;
+use super::snapshots::source_failure;
 use crate::control::{
-    ControlError, ControlErrorKind, DurabilityLevel, ForkDocument, ForkWait, ForkedDocument,
-    MakeForkDocument,
+    ControlErrorKind, DurabilityLevel, ForkDocument, ForkWait, ForkedDocument, MakeForkDocument,
+    Reason, RequestError,
 };
 use crate::export::journal::Journal;
 use crate::export::open::options::OpenOptions;
@@ -65,7 +65,7 @@ pub(super) async fn fork<W: World>(
             "fork `{}` from this request failed before it was published; inspect its data with `glidefs salvage`, remove it with DELETE, then fork again with a new request ID",
             wanted.name
         );
-        return Err(ControlError::new(ControlErrorKind::Conflict, text));
+        return Err(RequestError::new(ControlErrorKind::Conflict, text).because(Reason::WritesLost));
     }
     let is_taken = is_taken(registry, &wanted.name, id);
     let failed = |error: VolumeError| volume_failure(&error);
@@ -96,16 +96,27 @@ pub(super) async fn fork<W: World>(
     if let Some(parent) = registry.owned_volume(name) {
         parent.expect_fork(&fork);
     }
-    let child = Box::pin(bucket.fork(&fork)).await;
-    let child = child.map_err(|error| match error {
-        // The parent is in neither the store nor the log.
-        VolumeError::Vanished { .. } if context.local_volume(name, None).is_none() => {
-            no_export(name)
-        }
-        error => failed(error),
-    })?;
+    let child = match Box::pin(bucket.fork(&fork)).await {
+        Ok(child) => child,
+        Err(error) => return Err(Box::pin(fork_failure(registry, name, wanted, error)).await),
+    };
     tracing::info!(export = name, fork = %wanted.name, cut = %child.cut, "forked");
     Ok(document(name, wanted, child))
+}
+
+async fn fork_failure<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+    wanted: &MakeForkDocument,
+    error: VolumeError,
+) -> RequestError {
+    match error {
+        // The parent is in neither the store nor the log.
+        VolumeError::Vanished { .. } if registry.context().local_volume(name, None).is_none() => {
+            no_export(name)
+        }
+        error => source_failure(registry, name, wanted.snapshot.as_deref(), error).await,
+    }
 }
 
 /// Pins the parent meanwhile if the drain is short. A pin without its fork blocks garbage collection.
@@ -154,7 +165,7 @@ async fn made_of<W: World>(
         return Ok(Some(child));
     }
     let text = format!("`{name}` has no snapshot `{snapshot}`; see `glidefs snapshot list {name}`");
-    Err(ControlError::new(ControlErrorKind::Conflict, text))
+    Err(RequestError::new(ControlErrorKind::Conflict, text).because(Reason::SnapshotNotFound))
 }
 
 /// Whether another local volume with this name would hide the fork from this node's clients. Remnants of a purged
@@ -340,7 +351,7 @@ pub(super) async fn list<W: World>(
         "" => None,
         id => Some(parsed(id).ok_or_else(|| {
             let text = format!("`after={id}`: invalid fork ID; expected 32 hex digits");
-            ControlError::new(ControlErrorKind::Invalid, text)
+            RequestError::new(ControlErrorKind::Invalid, text)
         })?),
     };
     let failed = |error: VolumeError| volume_failure(&error);
@@ -383,9 +394,9 @@ fn ids<W: World>(registry: &Registry<W>, name: &str, wanted: &MakeForkDocument) 
     ids_of_request(&["fork", name, snapshot, &wanted.name], request)
 }
 
-fn taken(name: &str) -> ControlError {
+fn taken(name: &str) -> RequestError {
     let text = format!("export `{name}` already exists; choose another name for the fork");
-    ControlError::new(ControlErrorKind::Conflict, text)
+    RequestError::new(ControlErrorKind::Conflict, text).because(Reason::AlreadyExists)
 }
 
 #[cfg(test)]

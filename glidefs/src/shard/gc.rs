@@ -11,9 +11,10 @@ use glidefs_volume::{
 };
 use world::World;
 
-use super::answer::{Answer, ids_of_request, open, refusal, volume_failure, wait_for};
+use super::answer::{Answer, ids_of_request, open, wait_for};
+use super::errors::{refusal, volume_failure};
 use crate::control::{
-    CollectedDocument, ControlError, ControlErrorKind, GcDocument, OperationDocument,
+    CollectedDocument, ControlErrorKind, GcDocument, OperationDocument, RequestError,
 };
 use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
@@ -39,7 +40,7 @@ pub(super) fn run<W: World>(
     if wanted.flatten && (wanted.dry_run || wanted.export.is_none()) {
         let text =
             "`flatten` copies data, so it requires an export name and does not support a dry run";
-        return Err(ControlError::new(ControlErrorKind::Invalid, text));
+        return Err(RequestError::new(ControlErrorKind::Invalid, text));
     }
     let names = match &wanted.export {
         Some(name) => {
@@ -115,7 +116,7 @@ async fn gc_each<W: World>(
     id: &str,
     names: Vec<String>,
     options: GcWish,
-) -> Option<String> {
+) -> Option<RequestError> {
     let context = registry.context();
     let mut failure = None;
     let runs = stream::iter(names).map(async |name| {
@@ -123,7 +124,7 @@ async fn gc_each<W: World>(
         context.operations.at(id, &name);
         Box::pin(gc(registry, &name, options))
             .await
-            .map_err(|error| format!("`{name}`: {error}"))
+            .map_err(|error| error.reworded(|why| format!("`{name}`: {why}")))
     });
     let mut runs = runs.buffered(EXPORTS_MAX);
     while let Some(outcome) = runs.next().await {
@@ -161,7 +162,7 @@ async fn gc_of<W: World>(
     } = options;
     let Some(volume) = export.frames().volume() else {
         let text = "the store has been unreachable since startup; try again when it is available";
-        return Err(ControlError::new(ControlErrorKind::Unavailable, text));
+        return Err(RequestError::new(ControlErrorKind::Unavailable, text));
     };
     let tidy = registry.context().config.sync.tidy.thorough();
     let owns = export.role() == Role::ReadWrite;
@@ -338,7 +339,7 @@ fn may_go_on<W: World>(registry: &Registry<W>, export: &Export<W>) -> Answer<()>
         return Ok(());
     }
     let text = "the export is being released; progress so far is kept; try again once it is open";
-    Err(ControlError::new(ControlErrorKind::Conflict, text))
+    Err(RequestError::new(ControlErrorKind::Conflict, text))
 }
 
 fn flat_note(flattened: &Flattened) -> Option<String> {
@@ -360,8 +361,9 @@ async fn carry<W: World>(export: &Export<W>) -> Answer<()> {
     let failures = export.orders.failures();
     export.orders.carry();
     let carried = wait_for(export, failures, || !export.orders.is_carrying()).await;
-    carried.map_err(|why| {
-        let text = format!("the repacked data is not published yet: {why}; run this again");
-        ControlError::new(ControlErrorKind::Unavailable, text)
+    carried.map_err(|error| {
+        error.reworded(|why| {
+            format!("the repacked data is not published yet: {why}; run this again")
+        })
     })
 }

@@ -12,18 +12,16 @@ use glidefs_volume::{
 };
 use world::World;
 
-use super::answer::{
-    Answer, check_unused, conflict, drain, ids_of_request, leave, no_export, refusal, send,
-    unavailable, volume_failure,
-};
+use super::answer::{Answer, check_unused, drain, ids_of_request, leave};
+use super::errors::{conflict, no_export, refusal, unavailable, volume_failure};
 use super::forks::parsed;
 use super::loss::has_newest;
 use super::restore::{before_name, held};
 use super::snapshots;
 use crate::control::{
-    ControlError, ControlErrorKind, EndGroupQuery, ExportDocument, ForkGroupDocument,
-    FormGroupDocument, GroupDocument, GroupRequest, GroupSnapshotDocument, OperationDocument,
-    OperationState, RestoreDocument, SnapshotDocument, TakeSnapshotDocument,
+    ControlErrorKind, EndGroupQuery, ExportDocument, ForkGroupDocument, FormGroupDocument,
+    GroupDocument, GroupRequest, GroupSnapshotDocument, OperationDocument, OperationState, Reason,
+    RequestError, Responder, RestoreDocument, SnapshotDocument, TakeSnapshotDocument,
 };
 use crate::export::Role;
 use crate::export::document::{of_export, of_parts};
@@ -44,34 +42,38 @@ const FORM: &str = "group-form";
 const END: &str = "group-end";
 const RESTORE: &str = "group-restore";
 
-pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: GroupRequest) {
+pub(super) async fn perform<W: World>(
+    registry: &Rc<Registry<W>>,
+    request: GroupRequest,
+    responder: Responder,
+) {
     match request {
         GroupRequest::List(after, reply) => {
-            send(reply, Box::pin(list(registry, &after)).await);
+            responder.send(reply, Box::pin(list(registry, &after)).await);
         }
         GroupRequest::Get(which, reply) => {
-            send(reply, Box::pin(get(registry, &which)).await);
+            responder.send(reply, Box::pin(get(registry, &which)).await);
         }
         GroupRequest::Form(wanted, reply) => {
-            send(reply, Box::pin(form(registry, wanted)).await);
+            responder.send(reply, Box::pin(form(registry, wanted)).await);
         }
         GroupRequest::End(which, how, reply) => {
-            send(reply, Box::pin(end(registry, &which, &how)).await);
+            responder.send(reply, Box::pin(end(registry, &which, &how)).await);
         }
         GroupRequest::Fork(which, wanted, reply) => {
-            send(reply, Box::pin(fork(registry, &which, &wanted)).await);
+            responder.send(reply, Box::pin(fork(registry, &which, &wanted)).await);
         }
         GroupRequest::Snapshots(which, reply) => {
-            send(reply, Box::pin(list_snapshots(registry, &which)).await);
+            responder.send(reply, Box::pin(list_snapshots(registry, &which)).await);
         }
         GroupRequest::TakeSnapshot(which, wanted, reply) => {
-            send(
+            responder.send(
                 reply,
                 Box::pin(take_snapshot(registry, &which, wanted)).await,
             );
         }
         GroupRequest::Restore(which, wanted, reply) => {
-            send(reply, Box::pin(restore(registry, &which, wanted)).await);
+            responder.send(reply, Box::pin(restore(registry, &which, wanted)).await);
         }
     }
 }
@@ -82,7 +84,7 @@ async fn list<W: World>(registry: &Registry<W>, after: &str) -> Answer<Vec<Group
         "" => None,
         id => Some(parsed(id).ok_or_else(|| {
             let text = format!("`after={id}`: invalid group ID; expected 32 hex digits");
-            ControlError::new(ControlErrorKind::Invalid, text)
+            RequestError::new(ControlErrorKind::Invalid, text)
         })?),
     };
     let bucket = bucket(registry).await?;
@@ -119,10 +121,11 @@ async fn find<W: World>(bucket: &Bucket<W>, which: &str) -> Answer<GroupView> {
     // Some stores keep every dissolved group. Those are found by ID only.
     named.retain(|it| lives(it) || !bucket.keeps_dissolved_groups());
     match (named.pop(), named.as_slice()) {
-        (None, _) => Err(ControlError::new(
+        (None, _) => Err(RequestError::new(
             ControlErrorKind::NotFound,
             format!("no group `{which}`; see `glidefs group list`"),
-        )),
+        )
+        .because(Reason::GroupNotFound)),
         (Some(only), []) => Ok(only),
         (Some(last), others) => {
             let ids = others.iter().chain([&last]).map(|it| it.id.to_string());
@@ -131,7 +134,7 @@ async fn find<W: World>(bucket: &Bucket<W>, which: &str) -> Answer<GroupView> {
                 "several groups are named `{which}`; specify one by ID: {}",
                 ids.join(", ")
             );
-            Err(ControlError::new(ControlErrorKind::Conflict, text))
+            Err(RequestError::new(ControlErrorKind::Conflict, text))
         }
     }
 }
@@ -154,7 +157,7 @@ async fn named<W: World>(bucket: &Bucket<W>, name: &str) -> Answer<Vec<GroupView
         let is_named = |it: &GroupView| it.name == name && it.state != GroupState::GivenUp;
         found.extend(page.into_iter().filter(is_named));
     }
-    Err(ControlError::new(
+    Err(RequestError::new(
         ControlErrorKind::Conflict,
         format!(
             "there are more than {} groups; specify the group by ID instead of by name",
@@ -180,7 +183,7 @@ async fn check_free<W: World>(
         "group `{name}` ({}) already exists; choose another name",
         other.id
     );
-    Err(ControlError::new(ControlErrorKind::Conflict, text))
+    Err(RequestError::new(ControlErrorKind::Conflict, text).because(Reason::AlreadyExists))
 }
 
 fn document<W: World>(registry: &Registry<W>, view: &GroupView) -> GroupDocument {
@@ -220,8 +223,8 @@ fn names(view: &GroupView) -> Vec<String> {
     view.members.iter().map(|it| it.name.clone()).collect()
 }
 
-fn invalid(error: &VolumeError) -> ControlError {
-    ControlError::new(ControlErrorKind::Invalid, error.to_string())
+fn invalid(error: &VolumeError) -> RequestError {
+    RequestError::new(ControlErrorKind::Invalid, error.to_string())
 }
 
 /// A new operation, and the id that identifies its request in the store.
@@ -279,7 +282,7 @@ where
             operations.passed(&id);
         }
         let now = registry.context().world.unix_time().to_string();
-        operations.end(&id, done.err().map(|error| error.message), now);
+        operations.end(&id, done.err(), now);
     });
     Ok(operation)
 }
@@ -307,7 +310,7 @@ async fn give_up<W: World>(
             let group = export.root().and_then(|root| root.group);
             if let Some(group) = group.filter(|_| members.are_free) {
                 let text = format!("is already a member of group `{}`", group.name);
-                return Err(conflict(&export, &text));
+                return Err(conflict(&export, &text).because(Reason::InGroup));
             }
             leave(registry, &export).await?;
             registry.remove(name);
@@ -328,7 +331,8 @@ fn check_members<W: World>(registry: &Registry<W>, names: &[String]) -> Answer<(
             return Err(conflict(
                 &export,
                 "is owned by another node; send the request to that node",
-            ));
+            )
+            .because(Reason::NotOwner));
         }
     }
     Ok(())
@@ -403,7 +407,7 @@ async fn is_formed<W: World>(bucket: &Bucket<W>, name: &str, members: &[String])
             there.id,
             names(&there).join(", ")
         );
-        return Err(ControlError::new(ControlErrorKind::Conflict, text));
+        return Err(RequestError::new(ControlErrorKind::Conflict, text).because(Reason::InGroup));
     }
     Ok(false)
 }
@@ -529,12 +533,12 @@ async fn find_formed<W: World>(bucket: &Bucket<W>, which: &str) -> Answer<GroupV
     Err(not_formed(&view))
 }
 
-fn not_formed(view: &GroupView) -> ControlError {
+fn not_formed(view: &GroupView) -> RequestError {
     let text = format!(
         "group `{}` ({}) is not formed or was dissolved; its members are independent exports",
         view.name, view.id
     );
-    ControlError::new(ControlErrorKind::Conflict, text)
+    RequestError::new(ControlErrorKind::Conflict, text)
 }
 
 /// Forks a group. If this node owns it, the fork is of a point in time during the request. Otherwise it is of the last
@@ -605,7 +609,7 @@ fn check_fork<W: World>(
             view.name,
             members.join(", ")
         );
-        return Err(ControlError::new(ControlErrorKind::Invalid, text));
+        return Err(RequestError::new(ControlErrorKind::Invalid, text));
     }
     // A volume that exists only here would hide the fork from local clients.
     let known = registry.context().cache.volumes();
@@ -618,7 +622,9 @@ fn check_fork<W: World>(
             "export `{}` already exists; choose another name for the fork",
             taken.name
         );
-        return Err(ControlError::new(ControlErrorKind::Conflict, text));
+        return Err(
+            RequestError::new(ControlErrorKind::Conflict, text).because(Reason::AlreadyExists)
+        );
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use blockcache::{CacheError, LocalVolume};
 use glidefs_volume::{RootView, VolumeState};
 
 use super::answer::Answer;
-use crate::control::{AcceptLossDocument, ControlError, ControlErrorKind, ExportDocument};
+use crate::control::{AcceptLossDocument, ControlErrorKind, ExportDocument, Reason, RequestError};
 use crate::export::Role;
 use crate::export::document::{of_export, of_parts};
 use crate::export::journal::check_journal;
@@ -25,9 +25,9 @@ pub(super) async fn accept_loss<W: World>(
     wanted: &AcceptLossDocument,
     if_journal_lost: IfJournalLost,
 ) -> Answer<ExportDocument> {
-    check_name(name).map_err(super::answer::refusal)?;
+    check_name(name).map_err(super::errors::refusal)?;
     let asked = registry.ask_behind_doors(name).await;
-    let (mut door, asked) = asked.map_err(super::answer::refusal)?;
+    let (mut door, asked) = asked.map_err(super::errors::refusal)?;
     let context = registry.context();
     let seen = asked.seen;
     let root = match &seen {
@@ -38,19 +38,20 @@ pub(super) async fn accept_loss<W: World>(
     let is_fork = pending.is_some();
     let Some(local) = pending.or_else(|| context.local_volume(name, root)) else {
         let text = format!("this node's cache has no data for `{name}`");
-        return Err(ControlError::new(ControlErrorKind::NotFound, text));
+        return Err(RequestError::new(ControlErrorKind::NotFound, text));
     };
-    let conflict = |message: String| ControlError {
-        kind: ControlErrorKind::Conflict,
-        message,
-        export: Some(Box::new(of_parts(name, Some(&local), root))),
-        members: Vec::new(),
+    let conflict = |text: String| {
+        RequestError::new(ControlErrorKind::Conflict, text).with_export(of_parts(
+            name,
+            Some(&local),
+            root,
+        ))
     };
     match context.plan(name, OpenOptions::default(), &seen) {
         Plan::Damaged { .. } => {}
         // An unpublished fork has no root, so only the log's state matters.
         Plan::Refuse(Refusal::Damaged(_)) if is_fork => {}
-        Plan::Refuse(refusal) => return Err(super::answer::refusal(refused(name, refusal))),
+        Plan::Refuse(refusal) => return Err(super::errors::refusal(refused(name, refusal))),
         _ => {
             return Err(conflict(format!(
                 "`{name}` has no missing writes on this node"
@@ -61,7 +62,7 @@ pub(super) async fn accept_loss<W: World>(
         return Err(conflict(format!(
             "the remaining data of `{name}` ends with write {}, not {}; inspect it, then accept the loss with that sequence number",
             local.kept, wanted.kept_seq
-        )));
+        )).because(Reason::PreconditionFailed));
     }
     let has_journal = match asked.volume.is_some() && !is_fork {
         true => Box::pin(has_journal(registry, name, if_journal_lost)).await?,
@@ -89,7 +90,7 @@ pub(super) async fn accept_loss<W: World>(
     // Retry a failed open in the background: no client may ever connect, and the surviving writes are on a disk that
     // has already lost data.
     let opened = opened.inspect_err(|_| context.lineage.want(name));
-    let export = opened.map_err(super::answer::refusal)?;
+    let export = opened.map_err(super::errors::refusal)?;
     Ok(of_export(&export))
 }
 
@@ -103,10 +104,10 @@ async fn has_journal<W: World>(
     let members = async { context.lazy_bucket.bucket().await?.open_members(name).await };
     let members = Box::pin(members)
         .await
-        .map_err(|error| ControlError::new(ControlErrorKind::Unavailable, error.to_string()))?;
+        .map_err(|error| RequestError::new(ControlErrorKind::Unavailable, error.to_string()))?;
     match Box::pin(check_journal(context, &members)).await {
         Err(_) if if_lost == IfJournalLost::Continue => Ok(false),
-        checked => checked.map_err(super::answer::refusal),
+        checked => checked.map_err(super::errors::refusal),
     }
 }
 
@@ -188,7 +189,7 @@ pub(super) fn not_accepted(
     name: &str,
     local: &LocalVolume,
     others: &[LocalVolume],
-) -> ControlError {
+) -> RequestError {
     let (bytes, from, to) = (local.dirty_bytes, local.published.next(), local.last);
     let of_others = others.iter().map(|it| {
         let (name, bytes) = (&it.name, it.dirty_bytes);
@@ -206,13 +207,11 @@ pub(super) fn not_accepted(
             of_others.join(", ")
         ),
     };
-    ControlError {
-        kind: ControlErrorKind::Conflict,
-        message: format!(
-            "`{name}` cannot be drained, and this node's cache holds {bytes} unpublished bytes of it (writes {from} to {to}, of volume {}), which exist nowhere else; save them with `glidefs salvage export`, then drop them here with `glidefs export delete {name} --accept-loss`{along}",
-            local.id
-        ),
-        export: Some(Box::new(of_parts(name, Some(local), None))),
-        members: Vec::new(),
-    }
+    let text = format!(
+        "`{name}` cannot be drained, and this node's cache holds {bytes} unpublished bytes of it (writes {from} to {to}, of volume {}), which exist nowhere else; save them with `glidefs salvage export`, then drop them here with `glidefs export delete {name} --accept-loss`{along}",
+        local.id
+    );
+    RequestError::new(ControlErrorKind::Conflict, text)
+        .because(Reason::UnpublishedWrites)
+        .with_export(of_parts(name, Some(local), None))
 }

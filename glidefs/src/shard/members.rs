@@ -18,14 +18,14 @@ use glidefs_volume::{Form, GroupView, VolumeError, VolumeState};
 use world::World;
 use world::race::{First, race};
 
-use super::answer::{
-    Answer, conflict, leave, no_export, refusal, send, unavailable, volume_failure,
-};
+use super::answer::{Answer, leave, publish};
+use super::errors::{no_export, not_writable, refusal, unavailable, volume_failure};
 use super::{promote, restore, snapshots};
 use crate::control::{
-    ControlError, ControlErrorKind, MemberRequest, RegroupDocument, RegroupedDocument, Reply,
+    ControlErrorKind, MemberRequest, Reason, RegroupDocument, RegroupedDocument, Reply,
+    RequestError, Responder,
 };
-use crate::export::group::{self, Door, Scope};
+use crate::export::group::{Door, Scope};
 use crate::export::open::options::{IfJournalLost, OpenOptions};
 use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
@@ -34,31 +34,36 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Writes in flight can wait for a rate limit or for space in the cache.
 const WRITES_WAIT_MAX: Duration = Duration::from_secs(10);
 
-pub(super) async fn perform<W: World>(registry: &Registry<W>, name: &str, request: MemberRequest) {
+pub(super) async fn perform<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+    request: MemberRequest,
+    responder: Responder,
+) {
     let promote = async |how, if_lost| {
         Box::pin(promote::run(registry, name, &how, if_lost, Scope::Member)).await
     };
     match request {
         MemberRequest::Regroup(wanted, reply) => {
             match Box::pin(Regrouping::plan(registry, name, wanted)).await {
-                Ok(Some(regrouping)) => Box::pin(regrouping.run(reply)).await,
-                outcome => send(reply, outcome.map(|_| RegroupedDocument::UNCHANGED)),
+                Ok(Some(regrouping)) => Box::pin(regrouping.run(reply, responder)).await,
+                outcome => responder.send(reply, outcome.map(|_| RegroupedDocument::UNCHANGED)),
             }
         }
         MemberRequest::Promote(how, reply) => {
-            send(reply, promote(how, IfJournalLost::Refuse).await);
+            responder.send(reply, promote(how, IfJournalLost::Refuse).await);
         }
         MemberRequest::PromoteWithoutJournal(how, reply) => {
-            send(reply, promote(how, IfJournalLost::Continue).await);
+            responder.send(reply, promote(how, IfJournalLost::Continue).await);
         }
         MemberRequest::TakeSnapshot(wanted, reply) => {
-            send(
+            responder.send(
                 reply,
                 snapshots::take(registry, name, wanted, Scope::Member).await,
             );
         }
         MemberRequest::DeleteSnapshot(snapshot, reply) => {
-            send(
+            responder.send(
                 reply,
                 snapshots::delete(registry, name, &snapshot, Scope::Member).await,
             );
@@ -93,7 +98,7 @@ impl<'a, W: World> Regrouping<'a, W> {
             (members.len() > 1)
                 .then(|| Form::new(wanted.name.as_deref().unwrap_or(label), request, &members))
                 .transpose()
-                .map_err(|error| ControlError::new(ControlErrorKind::Invalid, error.to_string()))
+                .map_err(|error| RequestError::new(ControlErrorKind::Invalid, error.to_string()))
         };
         form(name)?;
         let mut door = registry.doors(&members).await;
@@ -149,13 +154,13 @@ impl<'a, W: World> Regrouping<'a, W> {
     }
 
     /// Responds after the first attempt. While clients wait and the store is unavailable, it keeps trying.
-    async fn run(mut self, reply: Reply<RegroupedDocument>) {
+    async fn run(mut self, reply: Reply<RegroupedDocument>, responder: Responder) {
         let (context, exports) = (self.registry.context(), self.exports.clone());
         let work = Box::pin(async {
             let released = Box::pin(release(self.registry, &self.exports)).await;
             let mut outcome = Box::pin(self.finish(released.is_ok())).await;
             let (is_released, mut must_retry) = (released.is_ok(), is_transient(&outcome));
-            send(
+            responder.send(
                 reply,
                 released.and(outcome).map(|()| RegroupedDocument::CHANGED),
             );
@@ -277,7 +282,7 @@ async fn stored_group<W: World>(registry: &Registry<W>, name: &str) -> Answer<Op
             "`{name}` is owned by host `{}`; send the request to that node, or promote it here first",
             owner.host
         );
-        return Err(ControlError::new(ControlErrorKind::Conflict, text));
+        return Err(RequestError::new(ControlErrorKind::Conflict, text).because(Reason::NotOwner));
     }
     group.map_err(failed)
 }
@@ -290,7 +295,7 @@ async fn owned<W: World>(
     door.narrow_to(name);
     match registry.get(name) {
         Some(export) if export.role() == Role::ReadWrite => Ok(Some(export)),
-        Some(export) if export.is_used() => Err(conflict(
+        Some(export) if export.is_used() => Err(not_writable(
             &export,
             "is not writable on this node; promote it here first",
         )),
@@ -304,7 +309,7 @@ pub(super) async fn release<W: World>(
     exports: &[Rc<Export<W>>],
 ) -> Answer<()> {
     // This shortens the pause, and avoids it if the store is down.
-    group::drain(exports).await.map_err(unavailable)?;
+    publish(exports).await?;
     exports.iter().for_each(|it| it.pause.set());
     let writes = join_all(exports.iter().map(|it| it.pause.complete()));
     if let First::Right(()) = race(writes, registry.context().world.sleep(WRITES_WAIT_MAX)).await {

@@ -8,11 +8,11 @@ use world::World;
 use glidefs_volume::VolumeState;
 use world::race::{First, race};
 
-use super::answer::{
-    Answer, check_unused, closed, drain, leave, no_export, open, refusal, send, unavailable,
-};
+use super::answer::{Answer, check_unused, closed, drain, leave, open};
+use super::errors::{no_export, refusal, unavailable};
 use crate::control::{
-    ConfirmDocument, ControlError, ControlErrorKind, ExportDocument, PlacementRequest,
+    ConfirmDocument, ControlErrorKind, ExportDocument, PlacementRequest, Reason, RequestError,
+    Responder,
 };
 use crate::export::Role;
 use crate::export::document::{of_export, owner_text};
@@ -27,19 +27,26 @@ const NO_DELAY_FOR: Duration = Duration::from_secs(10);
 /// A confirmation that takes longer renews no lease.
 const CONFIRM_WAIT_MAX: Duration = Duration::from_secs(5);
 
-pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: PlacementRequest) {
+#[expect(clippy::too_many_lines, reason = "one arm for each request")]
+pub(super) async fn perform<W: World>(
+    registry: &Rc<Registry<W>>,
+    request: PlacementRequest,
+    responder: Responder,
+) {
     match request {
-        PlacementRequest::ListCached(reply) => send(reply, Ok(residency::report(registry).await)),
-        PlacementRequest::Cached(name, reply) => send(
+        PlacementRequest::ListCached(reply) => {
+            responder.send(reply, Ok(residency::report(registry).await));
+        }
+        PlacementRequest::Cached(name, reply) => responder.send(
             reply,
             residency::measure(registry, &name).await.map_err(refusal),
         ),
         PlacementRequest::Durability(name, mode, reply) => {
             let status = super::durability::request(registry, &name, mode.map(Into::into)).await;
-            send(reply, status.map(Into::into));
+            responder.send(reply, status.map(Into::into));
         }
         PlacementRequest::DurabilityLevel(name, level, reply) => {
-            send(
+            responder.send(
                 reply,
                 super::durability::request(registry, &name, level).await,
             );
@@ -47,11 +54,11 @@ pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Place
         PlacementRequest::AllowFormats(mut formats, reply) => {
             registry.context().placed_root_format.set(formats.root);
             formats.root = glidefs_volume::FORMAT_INLINE;
-            send(reply, Ok(formats));
+            responder.send(reply, Ok(formats));
         }
         PlacementRequest::AdmitGuest(name, guest, reply) => {
             let admit = |()| registry.admit_guest(&name, guest.generation, guest.guest_generation);
-            send(
+            responder.send(
                 reply,
                 check_name(&name)
                     .map(admit)
@@ -59,38 +66,45 @@ pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Place
                     .map_err(refusal),
             );
         }
-        PlacementRequest::ListJournals(reply) => send(reply, Ok(super::durability::list(registry))),
+        PlacementRequest::ListJournals(reply) => {
+            responder.send(reply, Ok(super::durability::list(registry)));
+        }
+        PlacementRequest::FailedOperations(reply) => {
+            responder.send(reply, Ok(registry.context().operations.reasons()));
+        }
         PlacementRequest::Space(name, reply) => {
-            send(reply, super::space::report(registry, &name).await);
+            responder.send(reply, super::space::report(registry, &name).await);
         }
         PlacementRequest::Root(name, reply) => {
-            send(reply, super::fence::root(registry, &name).await);
+            responder.send(reply, super::fence::root(registry, &name).await);
         }
-        PlacementRequest::Fence(name, how, reply) => send(
+        PlacementRequest::Fence(name, how, reply) => responder.send(
             reply,
             Box::pin(super::fence::run(registry, &name, how)).await,
         ),
-        PlacementRequest::Diff(name, query, reply) => send(
+        PlacementRequest::Diff(name, query, reply) => responder.send(
             reply,
             Box::pin(diff::page(registry, &name, &query))
                 .await
                 .map_err(refusal),
         ),
         PlacementRequest::Member(name, request) => {
-            Box::pin(super::members::perform(registry, &name, request)).await;
+            Box::pin(super::members::perform(registry, &name, request, responder)).await;
         }
-        PlacementRequest::Detach(name, reply) => send(reply, detach(registry, &name).await),
+        PlacementRequest::Detach(name, reply) => {
+            responder.send(reply, detach(registry, &name).await);
+        }
         PlacementRequest::PromoteWithoutJournal(name, how, reply) => {
             let promoted =
                 super::promote::run(registry, &name, &how, IfJournalLost::Continue, Scope::Group);
-            send(reply, Box::pin(promoted).await);
+            responder.send(reply, Box::pin(promoted).await);
         }
         PlacementRequest::AcceptLossWithoutJournal(name, how, reply) => {
             let accepted = super::loss::accept_loss(registry, &name, &how, IfJournalLost::Continue);
-            send(reply, Box::pin(accepted).await);
+            responder.send(reply, Box::pin(accepted).await);
         }
         PlacementRequest::Confirm(name, claim, reply) => {
-            send(reply, confirm(registry, &name, claim).await);
+            responder.send(reply, confirm(registry, &name, claim).await);
         }
     }
 }
@@ -163,5 +177,5 @@ async fn confirm<W: World>(
         owner_text(root.owner.as_ref()),
         root.generation
     );
-    Err(ControlError::new(ControlErrorKind::Conflict, text))
+    Err(RequestError::new(ControlErrorKind::Conflict, text).because(Reason::NotOwner))
 }

@@ -5,7 +5,8 @@
 
 use world::World;
 
-use super::answer::{Answer, conflict, open};
+use super::answer::{Answer, open};
+use super::errors::not_writable;
 use crate::control::{ExportDocument, PrepareDocument};
 use crate::export::Role;
 use crate::export::document::of_export;
@@ -41,7 +42,7 @@ pub(super) async fn run<W: World>(
             Ok(of_export(&export))
         }
         Role::ReadWrite => Ok(of_export(&export)),
-        _ => Err(conflict(
+        _ => Err(not_writable(
             &export,
             "cannot be prepared: unpublished writes are missing on this node; inspect the export, then accept the loss",
         )),

@@ -7,8 +7,9 @@ use blockcache::{Epoch, Seq};
 use glidefs_volume::VolumeState;
 use world::World;
 
-use super::answer::{Answer, conflict, open, refusal, unavailable, wait_for};
-use crate::control::{ControlError, ControlErrorKind, ExportDocument, PromoteDocument};
+use super::answer::{Answer, open, wait_for};
+use super::errors::{not_writable, refusal, unavailable};
+use crate::control::{ControlErrorKind, ExportDocument, PromoteDocument, Reason, RequestError};
 use crate::export::context::ShardContext;
 use crate::export::document::{cut_text, of_export, owner_text};
 use crate::export::group::Scope;
@@ -29,7 +30,7 @@ pub(super) async fn run<W: World>(
 ) -> Answer<ExportDocument> {
     if how.force && how.expected_epoch.is_none() {
         let text = "`force` needs `expected_epoch`: the current owner's epoch, as shown by `glidefs export get`";
-        return Err(ControlError::new(ControlErrorKind::Invalid, text));
+        return Err(RequestError::new(ControlErrorKind::Invalid, text));
     }
     let options = OpenOptions {
         force: how.expected_epoch.filter(|_| how.force).map(Epoch),
@@ -92,7 +93,7 @@ async fn wait_for_detach<W: World>(context: &ShardContext<W>, name: &str) -> boo
     false
 }
 
-fn still_owned<W: World>(export: &Rc<Export<W>>, expected: Option<Epoch>) -> ControlError {
+fn still_owned<W: World>(export: &Rc<Export<W>>, expected: Option<Epoch>) -> RequestError {
     let Some(root) = export.root() else {
         return unavailable(format!(
             "`{}` was closed during the promote; try again",
@@ -111,7 +112,8 @@ fn still_owned<W: World>(export: &Rc<Export<W>>, expected: Option<Epoch>) -> Con
          If that node is gone, `glidefs export promote {name} --force --expected-epoch {epoch}` continues from there and loses \
          any later writes, except flushed ones with `store` or `ceph` durability; their size is not known here"
     );
-    conflict(export, &text)
+    let is_stale = expected.is_some_and(|it| it != epoch);
+    not_writable(export, &text).because(is_stale.then_some(Reason::PreconditionFailed))
 }
 
 /// Returns once the root holds the generation. From then on every node refuses an older one.
@@ -134,6 +136,5 @@ async fn publish_generation<W: World>(
     for member in export.within(scope) {
         member.orders.place(generation);
     }
-    let published = wait_for(export, failures, || export.orders.generation().is_none());
-    published.await.map_err(unavailable)
+    wait_for(export, failures, || export.orders.generation().is_none()).await
 }

@@ -16,10 +16,11 @@ use blockcache::{CacheError, Epoch, Id, LocalVolume, Opened, Seq};
 use glidefs_volume::{Bucket, Purged, VolumeError};
 use world::World;
 
-use super::answer::{Answer, ids_of_request, volume_failure};
+use super::answer::{Answer, ids_of_request};
 use super::delete::{Deleted, delete};
+use super::errors::volume_failure;
 use crate::control::{
-    CollectedDocument, ControlError, ControlErrorKind, DeleteQuery, OperationDocument,
+    CollectedDocument, ControlErrorKind, DeleteQuery, OperationDocument, RequestError,
 };
 use crate::export::context::ShardContext;
 use crate::export::read::frames::is_temporary;
@@ -56,7 +57,7 @@ pub(super) async fn run<W: World>(
             let now = context.world.unix_time().to_string();
             context
                 .operations
-                .end(&operation.id, Some(error.message.clone()), now);
+                .end(&operation.id, Some(error.clone()), now);
             Err(error)
         }
     }
@@ -67,7 +68,7 @@ pub(super) async fn go_on<W: World>(
     registry: &Rc<Registry<W>>,
     name: &str,
     volume: Id,
-) -> Result<(), ControlError> {
+) -> Result<(), RequestError> {
     let context = registry.context();
     let bucket = context.lazy_bucket.bucket().await;
     let bucket = bucket.map_err(|error| volume_failure(&error))?;
@@ -128,9 +129,9 @@ fn bury<W: World>(
                 operations.purged(&id, all.into_iter().map(document).collect());
                 None
             }
-            Err(error) => Some(format!(
+            Err(error) => Some(volume_failure(&error).reworded(|_| { format!(
                 "`{name}` is deleted, but some of its space was not reclaimed: {error}; purge it again, or the purge resumes when this server restarts"
-            )),
+            ) })),
         };
         let is_over = failure.is_none();
         operations.end(&id, failure, context.world.unix_time().to_string());
@@ -197,7 +198,7 @@ async fn entombed<W: World>(
     } = deleted;
     let volume = volume.ok_or_else(|| {
         let text = format!("cannot read the volume ID of `{name}` from the store; try again");
-        ControlError::new(ControlErrorKind::Unavailable, text)
+        RequestError::new(ControlErrorKind::Unavailable, text)
     })?;
     let failed = |error: VolumeError| match error {
         VolumeError::Owned { .. } => {
@@ -240,8 +241,8 @@ async fn note<W: World>(registry: &Registry<W>, name: &str, volume: Id) -> Answe
     noted.map_err(|error| log_failed(&error))
 }
 
-fn log_failed(error: &CacheError) -> ControlError {
-    ControlError::new(ControlErrorKind::Failed, error.to_string())
+fn log_failed(error: &CacheError) -> RequestError {
+    RequestError::new(ControlErrorKind::Failed, error.to_string())
 }
 
 fn document(purged: Purged) -> CollectedDocument {

@@ -4,9 +4,10 @@ use blockcache::Id;
 use glidefs_volume::{DataKeyView, Renewal, VolumeError};
 use world::World;
 
-use super::answer::{Answer, conflict, ids_of_request, unavailable, volume_failure, wait_for};
+use super::answer::{Answer, ids_of_request, wait_for};
+use super::errors::{conflict, unavailable, volume_failure};
 use super::snapshots::{given_up, writable};
-use crate::control::{ControlError, DataKeyDocument, RenewDataDocument};
+use crate::control::{DataKeyDocument, Reason, RenewDataDocument, RequestError};
 use crate::export::document::of_export;
 use crate::export::registry::Registry;
 
@@ -24,7 +25,7 @@ pub(super) async fn run<W: World>(
     let is_other = |volume: &String| of_export(&export).volume != *volume;
     if wanted.volume.as_ref().is_some_and(is_other) {
         let text = "is not the requested volume: that volume was deleted, or this server uses a different store";
-        return Err(conflict(&export, text));
+        return Err(conflict(&export, text).because(Reason::PreconditionFailed));
     }
     let volume = export.frames().volume().ok_or_else(given_up)?;
     let failed = |error: VolumeError| volume_failure(&error);
@@ -38,12 +39,12 @@ pub(super) async fn run<W: World>(
             "another request is rotating the data key of `{name}`; try again if you need a further rotation"
         )));
     }
-    if let Err(why) = wait_for(&export, failures, || !export.orders.renews(&key)).await {
+    if let Err(error) = wait_for(&export, failures, || !export.orders.renews(&key)).await {
         // Cancel the request. A publish in flight may still include the key, so the outcome is unknown.
         export.orders.renewed(&key);
-        return Err(unavailable(format!(
+        return Err(error.reworded(|why| { format!(
             "the new data key may not have been published: {why}; try again with the same `request_id`"
-        )));
+        ) }));
     }
     // This also reports why the key is missing, for example because the key list is now full.
     match volume.new_data_key(request).map_err(failed)? {
@@ -56,7 +57,7 @@ pub(super) async fn run<W: World>(
 }
 
 /// The id from which the key's id is derived, so that a retry finds the same key.
-pub(crate) fn request_of(name: &str, request: &str) -> Result<Id, ControlError> {
+pub(crate) fn request_of(name: &str, request: &str) -> Result<Id, RequestError> {
     let [id, _] = ids_of_request(&["renew-data", name], request)?;
     Ok(id)
 }

@@ -6,11 +6,10 @@ use blockcache::{Id, LocalVolume};
 use glidefs_volume::{Restore, VolumeError};
 use world::World;
 
-use super::answer::{
-    Answer, check_unused, conflict, ids_of_request, leave, refusal, volume_failure,
-};
+use super::answer::{Answer, check_unused, ids_of_request, leave, open_locked};
+use super::errors::{conflict, not_writable, refusal, volume_failure};
 use super::snapshots::{BEFORE, check_is_free, dated};
-use crate::control::{ExportDocument, RestoreDocument};
+use crate::control::{ExportDocument, Reason, RestoreDocument};
 use crate::export::document::of_parts;
 use crate::export::group::Door;
 use crate::export::open::decide::{Claim, Seen, claim};
@@ -71,9 +70,18 @@ pub(super) async fn restore<W: World>(
         .bucket()
         .await
         .map_err(failed)?;
-    let root = Box::pin(bucket.restore(name, &restore))
-        .await
-        .map_err(failed)?;
+    let root = match Box::pin(bucket.restore(name, &restore)).await {
+        Ok(root) => root,
+        Err(error) => {
+            return Err(Box::pin(super::snapshots::source_failure(
+                registry,
+                name,
+                Some(&restore.snapshot),
+                error,
+            ))
+            .await);
+        }
+    };
     tracing::info!(
         export = name,
         snapshot = restore.snapshot,
@@ -121,7 +129,7 @@ fn check_alone<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
     let text = format!(
         "is a member of group `{name}`, which is restored as a whole: `glidefs group restore {name} SNAPSHOT`; to inspect a single member, fork it"
     );
-    Err(conflict(export, &text))
+    Err(conflict(export, &text).because(Reason::InGroup))
 }
 
 /// The writable export that this node must release before the stored volume can be changed, or `None` if this node does
@@ -139,11 +147,10 @@ pub(super) async fn held<W: World>(
     if open.is_none() && !Box::pin(may_own(registry, name, local)).await {
         return Ok(None);
     }
-    let export = Box::pin(registry.opened(door, name, OpenOptions::default())).await;
-    let export = export.map_err(refusal)?;
+    let export = open_locked(registry, door, name, OpenOptions::default()).await?;
     match export.role() {
         Role::ReadWrite => Ok(Some(export)),
-        Role::ReadOnly => Err(conflict(
+        Role::ReadOnly => Err(not_writable(
             &export,
             "is owned by another node; send the request to that node, or promote it here first",
         )),
@@ -154,7 +161,7 @@ pub(super) async fn held<W: World>(
         | Role::Vanished
         | Role::Closed => {
             let why = export.halted().unwrap_or_else(|| "is not open".to_owned());
-            Err(conflict(&export, &format!("cannot be released: {why}")))
+            Err(not_writable(&export, &format!("cannot be released: {why}")))
         }
     }
 }

@@ -9,7 +9,7 @@ use world::World;
 
 use super::answer::Answer;
 use crate::control::{
-    ControlError, ControlErrorKind, SalvageDocument, SalvageKind, SalvageRange, SalvageRanges,
+    ControlErrorKind, RequestError, SalvageDocument, SalvageKind, SalvageRange, SalvageRanges,
 };
 use crate::export::read::frames::index;
 use crate::export::registry::Registry;
@@ -78,7 +78,7 @@ pub(super) async fn data<W: World>(
         let text = format!(
             "`at={at}&len={len}`: at most {SALVAGE_BYTES_MAX} bytes at a time, within the {size} bytes of the volume"
         );
-        return Err(ControlError::new(ControlErrorKind::Invalid, text));
+        return Err(RequestError::new(ControlErrorKind::Invalid, text));
     }
     let pages = PageRange::touched_by(at, len);
     let (mut bytes, missing) = read(&cut, pages).await?;
@@ -93,7 +93,7 @@ async fn opened<W: World>(registry: &Registry<W>, id: &str) -> Answer<(LocalVolu
     let local = volumes.find(|it| it.id.to_string() == id && is_salvage(registry, it));
     let absent = || {
         let text = format!("the log has no salvage `{id}`; see `glidefs salvage list`");
-        ControlError::new(ControlErrorKind::NotFound, text)
+        RequestError::new(ControlErrorKind::NotFound, text)
     };
     let local = local.ok_or_else(absent)?;
     let held = cache.volume(local.id).ok_or_else(absent)?;
@@ -148,6 +148,6 @@ fn document(local: &LocalVolume) -> SalvageDocument {
     }
 }
 
-fn failed(error: blockcache::CacheError) -> ControlError {
-    ControlError::new(ControlErrorKind::Failed, error.to_string())
+fn failed(error: blockcache::CacheError) -> RequestError {
+    RequestError::new(ControlErrorKind::Failed, error.to_string())
 }

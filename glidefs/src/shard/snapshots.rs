@@ -9,11 +9,10 @@ use glidefs_volume::{
 };
 use world::{UnixTime, World};
 
-use super::answer::{
-    Answer, ids_of_request, no_export, open, refusal, unavailable, volume_failure, wait_for,
-};
+use super::answer::{Answer, ids_of_request, open, wait_for};
+use super::errors::{no_export, reason_of, refusal, unavailable, volume_failure};
 use crate::control::{
-    ControlError, ControlErrorKind, PruneQuery, SnapshotDocument, TakeSnapshotDocument,
+    ControlErrorKind, PruneQuery, Reason, RequestError, SnapshotDocument, TakeSnapshotDocument,
 };
 use crate::export::document::{of_export, owner_text};
 use crate::export::group::Scope;
@@ -106,12 +105,13 @@ fn check_room<W: World>(export: &Export<W>, snapshot: &str) -> Answer<()> {
         return Err(taken(name, snapshot));
     }
     if before.iter().filter(|it| !is_of_fork(&it.name)).count() >= SNAPSHOTS_MAX {
-        return Err(ControlError::new(
+        return Err(RequestError::new(
             ControlErrorKind::Conflict,
             format!(
                 "`{name}` has reached the limit of {SNAPSHOTS_MAX} snapshots; delete one first"
             ),
-        ));
+        )
+        .because(Reason::SnapshotLimit));
     }
     Ok(())
 }
@@ -125,13 +125,14 @@ fn check_room_of_all<W: World>(exports: &[Rc<Export<W>>]) -> Answer<()> {
     let Some(group) = group else {
         return Ok(());
     };
-    Err(ControlError::new(
+    Err(RequestError::new(
         ControlErrorKind::Conflict,
         format!(
             "the root of group `{}` has no room for another group snapshot; delete one first",
             group.name
         ),
-    ))
+    )
+    .because(Reason::SnapshotLimit))
 }
 
 /// Returns once the deletion is published.
@@ -149,7 +150,7 @@ pub(super) async fn delete<W: World>(
         let text = format!(
             "`{name}@{snapshot}` is needed by an unpublished fork; it is deleted automatically once the fork is published"
         );
-        return Err(ControlError::new(ControlErrorKind::Conflict, text));
+        return Err(RequestError::new(ControlErrorKind::Conflict, text));
     }
     let change = SnapshotChange::Drop { id: found.id };
     carry_out(&export.within(scope), vec![change]).await?;
@@ -165,7 +166,7 @@ pub(super) async fn prune<W: World>(
 ) -> Answer<Vec<SnapshotDocument>> {
     if how.keep.is_none() && how.older_than_s.is_none() {
         let text = "specify which snapshots to keep: `keep` (number of newest snapshots), `older_than_s` (maximum age), or both";
-        return Err(ControlError::new(ControlErrorKind::Invalid, text));
+        return Err(RequestError::new(ControlErrorKind::Invalid, text));
     }
     let export = writable(registry, name, CHANGES).await?;
     let now = registry.context().world.unix_time();
@@ -183,7 +184,7 @@ pub(super) fn check_is_free(name: &str) -> Answer<()> {
         let text = format!(
             "snapshot names like `{name}` are reserved for unpublished forks; choose another name"
         );
-        return Err(ControlError::new(ControlErrorKind::Invalid, text));
+        return Err(RequestError::new(ControlErrorKind::Invalid, text));
     }
     Ok(())
 }
@@ -221,6 +222,26 @@ pub(super) async fn known<W: World>(
     }
 }
 
+/// Converts the error of a fork or restore of `snapshot`. The store has one error for all the requests that it refuses, so
+/// this looks whether the snapshot is missing.
+pub(super) async fn source_failure<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+    snapshot: Option<&str>,
+    error: VolumeError,
+) -> RequestError {
+    let failure = volume_failure(&error);
+    let (VolumeError::Invalid(_), Some(snapshot)) = (error, snapshot) else {
+        return failure;
+    };
+    match Box::pin(known(registry, name)).await {
+        Ok(all) if all.iter().all(|it| it.name != snapshot) => {
+            failure.because(Reason::SnapshotNotFound)
+        }
+        _ => failure,
+    }
+}
+
 /// Opens the export for writing, because only the owner may change the root. `change` names the action in errors.
 pub(super) async fn writable<W: World>(
     registry: &Registry<W>,
@@ -253,12 +274,12 @@ pub(super) async fn writable<W: World>(
             )
         }
     };
-    Err(ControlError {
-        kind: ControlErrorKind::Conflict,
-        message: format!("export `{name}`: {why}"),
-        export: Some(Box::new(of_export(&export))),
-        members: Vec::new(),
-    })
+    Err(RequestError::new(
+        ControlErrorKind::Conflict,
+        format!("export `{name}`: {why}"),
+    )
+    .because(reason_of(export.role()))
+    .with_export(of_export(&export)))
 }
 
 /// Applies the changes to all members of a group in one publish.
@@ -289,13 +310,13 @@ async fn carry_out<W: World>(
     }
     for (export, failures, _) in orders {
         let waits = || changes.iter().any(|it| export.orders.has_snapshot(it));
-        if let Err(why) = wait_for(export, failures, || !waits()).await {
+        if let Err(error) = wait_for(export, failures, || !waits()).await {
             // Cancel the change, or a snapshot could be taken hours later under today's name. A publish in flight may
             // still include it, so the outcome is unknown.
             withdraw();
-            return Err(unavailable(format!(
+            return Err(error.reworded(|why| { format!(
                 "the change may not have been published: {why}; check the snapshot list, or try again with the same `request_id`"
-            )));
+            ) }));
         }
     }
     let stays = |left: &[SnapshotView], it: &SnapshotChange| match it {
@@ -312,7 +333,7 @@ async fn carry_out<W: World>(
 }
 
 /// The error when two requests shared a change, and the first to see a failure cancelled it for both.
-pub(super) fn given_up() -> ControlError {
+pub(super) fn given_up() -> RequestError {
     unavailable(
         "a concurrent request for the same change failed to publish it; try again".to_owned(),
     )
@@ -350,20 +371,22 @@ fn is_dated(name: &str) -> bool {
     date.len() == DATED.len() && date.iter().zip(DATED).all(fits)
 }
 
-fn absent(name: &str, snapshot: &str) -> ControlError {
-    ControlError::new(
+fn absent(name: &str, snapshot: &str) -> RequestError {
+    RequestError::new(
         ControlErrorKind::NotFound,
         format!("`{name}` has no snapshot `{snapshot}`; see `glidefs snapshot list {name}`"),
     )
+    .because(Reason::SnapshotNotFound)
 }
 
-fn taken(name: &str, snapshot: &str) -> ControlError {
-    ControlError::new(
+fn taken(name: &str, snapshot: &str) -> RequestError {
+    RequestError::new(
         ControlErrorKind::Conflict,
         format!(
             "`{name}` already has a snapshot `{snapshot}`; delete it first, or choose another name"
         ),
     )
+    .because(Reason::AlreadyExists)
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use glidefs_volume::{Deletes, MaintenanceReport, Volume, VolumeError, VolumeState};
 use world::World;
 
-use super::answer::{Answer, no_export, refusal, volume_failure};
+use super::answer::Answer;
+use super::errors::{no_export, refusal, volume_failure};
 use super::gc::EXPORTS_MAX;
 use crate::control::{CollectedDocument, HolderDocument, SpaceDocument};
 use crate::export::Role;
@@ -77,10 +78,12 @@ pub(super) async fn reclaim_all<W: World>(
     registry: &Registry<W>,
     operation: &str,
     deletes: Deletes,
-) -> Result<(), String> {
+) -> Answer<()> {
     let context = registry.context();
     let names = Box::pin(async { context.lazy_bucket.bucket().await?.names().await }).await;
-    let mut names = names.map_err(|error| format!("cannot list the detached volumes: {error}"))?;
+    let mut names = names.map_err(|error| {
+        volume_failure(&error).reworded(|_| format!("cannot list the detached volumes: {error}"))
+    })?;
     names.retain(|name| {
         registry
             .get(name)
@@ -97,9 +100,9 @@ pub(super) async fn reclaim_all<W: World>(
             Ok(None) => context.operations.passed(operation),
             Err(error) => {
                 tracing::warn!(export = name, %error, "cannot collect a detached volume");
-                result = Err(format!(
-                    "`{name}`: {error}; the server's log names any other failed volumes"
-                ));
+                result = Err(volume_failure(&error).reworded(|_| {
+                    format!("`{name}`: {error}; the server's log names any other failed volumes")
+                }));
             }
         }
     }

@@ -9,7 +9,8 @@ use world::World;
 use glidefs_volume::Bucket;
 use world::race::join_all;
 
-use super::answer::{Answer, unavailable};
+use super::answer::Answer;
+use super::errors::unavailable;
 use crate::control::ExportDocument;
 use crate::export::document::of_parts;
 use crate::export::registry::Registry;

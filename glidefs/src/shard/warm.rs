@@ -3,8 +3,9 @@
 use blockcache::PageRange;
 use world::World;
 
-use super::answer::{Answer, conflict, open, refusal};
-use crate::control::{ControlError, ControlErrorKind, ExportDocument, WarmUpDocument};
+use super::answer::{Answer, open};
+use super::errors::{conflict, not_writable, refusal};
+use crate::control::{ControlErrorKind, ExportDocument, Reason, RequestError, WarmUpDocument};
 use crate::export::Role;
 use crate::export::document::of_export;
 use crate::export::open::decide::Seen;
@@ -34,13 +35,13 @@ pub(super) async fn run<W: World>(
     };
     if export.role() == Role::ReadOnly && !export.is_used() {
         let text = "is open on another node: prepare it here, which warms it up too";
-        return Err(conflict(&export, text));
+        return Err(conflict(&export, text).because(Reason::NotOwner));
     }
     if !matches!(
         export.role(),
         Role::ReadWrite | Role::ReadOnly | Role::Prepared
     ) {
-        return Err(conflict(
+        return Err(not_writable(
             &export,
             "is not being served, so it cannot be warmed up",
         ));
@@ -65,5 +66,5 @@ fn pages(wanted: &WarmUpDocument, size_bytes: u64) -> Answer<Option<PageRange>> 
         return Ok(Some(PageRange::touched_by(from, to - from)));
     }
     let text = format!("{from} to {to} is not a valid range for an export of {size_bytes} bytes");
-    Err(ControlError::new(ControlErrorKind::Invalid, text))
+    Err(RequestError::new(ControlErrorKind::Invalid, text))
 }

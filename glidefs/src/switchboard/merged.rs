@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use world::meter::store::StoreUse;
 
-use super::AND;
+use super::OPERATION_ID_SEPARATOR;
 use crate::control::{
     CacheDocument, ExportDocument, ExportMeters, MetersDocument, OperationDocument, OperationState,
     ServerDocument,
@@ -112,7 +112,7 @@ pub(super) fn operations_as_one(of_each: Vec<OperationDocument>) -> OperationDoc
         };
         let ended_at = sum.ended_at.zip(next.ended_at);
         OperationDocument {
-            id: format!("{}{AND}{}", sum.id, next.id),
+            id: format!("{}{OPERATION_ID_SEPARATOR}{}", sum.id, next.id),
             kind: sum.kind,
             state,
             dry_run: sum.dry_run,

@@ -11,6 +11,7 @@ mod manual;
 mod memory;
 mod operations;
 mod power;
+mod reasons;
 mod released_data;
 mod seeing;
 mod shards;

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::Reason;
+
 /// A garbage collection request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -35,6 +37,27 @@ pub struct OperationDocument {
     /// The most recent error. Other exports may still have succeeded.
     pub error: Option<String>,
     pub exports: Vec<CollectedDocument>,
+}
+
+/// An operation as `GET /api/operations` shows it.
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
+#[non_exhaustive]
+pub struct OperationStatus {
+    #[serde(flatten)]
+    pub operation: OperationDocument,
+    /// The reason of `error`. Servers up to 0.4.0 send none.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "Reason::or_failed"
+    )]
+    pub reason: Option<Reason>,
+}
+
+impl OperationStatus {
+    pub fn new(operation: OperationDocument, reason: Option<Reason>) -> Self {
+        Self { operation, reason }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]

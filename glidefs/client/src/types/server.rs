@@ -41,7 +41,7 @@ pub struct UpgradeDocument {
     pub upgrades: u32,
 }
 
-/// The body of an error response.
+/// The body of an error response, without its `reason`.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct ErrorDocument {
     pub error: ErrorBody,
