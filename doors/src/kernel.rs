@@ -81,6 +81,11 @@ impl Options {
         }
     }
 
+    fn failure(&self, why: impl std::fmt::Display) -> ServeError {
+        let name = self.device.as_deref().unwrap_or(Path::new("NBD device"));
+        ServeError::Start(format!("{}: {why}", name.display()))
+    }
+
     fn timeouts(&self) -> Timeouts {
         Timeouts {
             dead_seconds: DEAD_SECONDS,
@@ -134,6 +139,16 @@ impl KernelDevice {
         Self::create(source, &options, None)
     }
 
+    /// Like [`Self::attach`] without a request timeout. Returns `None` if the device is connected already.
+    pub fn attach_if_free(source: Source, path: &Path) -> Result<Option<Self>, ServeError> {
+        let options = Options {
+            device: Some(path.to_owned()),
+            request_seconds: 0,
+            ..Options::new(PathBuf::new())
+        };
+        Self::create_if_free(source, &options, None)
+    }
+
     /// Adopts the export's device if its process has died, and otherwise creates one.
     pub fn attach_or_adopt(source: Source, options: &Options) -> Result<Self, ServeError> {
         let mut record = match Record::lock(&options.records, &source) {
@@ -172,8 +187,16 @@ impl KernelDevice {
         options: &Options,
         record: Option<SharedRecord>,
     ) -> Result<Self, ServeError> {
-        let name = options.device.as_deref().unwrap_or(Path::new("NBD device"));
-        let failed = |error: io::Error| ServeError::Start(format!("{}: {error}", name.display()));
+        let why = "already connected: use another device, or disconnect it with `nbd-client -d`";
+        Self::create_if_free(source, options, record)?.ok_or_else(|| options.failure(why))
+    }
+
+    fn create_if_free(
+        source: Source,
+        options: &Options,
+        record: Option<SharedRecord>,
+    ) -> Result<Option<Self>, ServeError> {
+        let failed = |error: io::Error| options.failure(error);
         let index = options
             .device
             .as_deref()
@@ -196,15 +219,17 @@ impl KernelDevice {
             found,
             timeouts: options.timeouts(),
         };
-        let index = kernel
-            .connect(device, &stream)
-            .map_err(|error| match error.kind() {
-                io::ErrorKind::ResourceBusy => failed(io::Error::other(
-                    "already connected: use another device, or disconnect it with `nbd-client -d`",
-                )),
-                _ => failed(error),
-            })?;
-        Ok(Self::new((kernel, events), dialer, options, record, index))
+        let index = match kernel.connect(device, &stream) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return Ok(None),
+            connected => connected.map_err(failed)?,
+        };
+        Ok(Some(Self::new(
+            (kernel, events),
+            dialer,
+            options,
+            record,
+            index,
+        )))
     }
 
     fn adopted(

@@ -123,8 +123,8 @@ fn attach_kernel(export: &str, name: &str, launch: &Launch, peer: Peer) -> io::R
             export: export.to_owned(),
             server: launch.nbd_socket.clone(),
         };
-        match with_uid(peer.first, || KernelDevice::attach(source, &path, 0))? {
-            Ok(device) => {
+        match with_uid(peer.first, || KernelDevice::attach_if_free(source, &path))? {
+            Ok(Some(device)) => {
                 fs::write(format!("nbd-{number}"), owner(number).unwrap_or_default())?;
                 clone_device(&path, name, launch.user)?;
                 return Ok(Server::Kernel(
@@ -133,7 +133,7 @@ fn attach_kernel(export: &str, name: &str, launch: &Launch, peer: Peer) -> io::R
                 ));
             }
             // Another supervisor was faster.
-            Err(ServeError::Start(why)) if why.contains("already connected") => {}
+            Ok(None) => {}
             Err(error) => return Err(io::Error::other(error)),
         }
     }
