@@ -11,7 +11,7 @@ use super::{Agent, StepError};
 use crate::guest::cloud_init;
 use crate::storage::Storage;
 use orchestrator_cluster::raft::{AskError, Cluster};
-use orchestrator_state::{GuestReport, State, Vm, VmChange};
+use orchestrator_state::{GuestReport, Refused, State, Vm, VmChange};
 use orchestrator_vmm::memory::image::Header;
 use orchestrator_vmm::memory::pager::Image;
 use orchestrator_vmm::{Devices, Hypervisor, HypervisorError, qemu};
@@ -210,7 +210,14 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 .map_err(|error| StepError::opening(&error, error.to_string()))?;
         }
         if let Some(network) = &vm.guest.settings.network {
-            let interface = self.overlay.interface(generation).await;
+            // A cancelled migration or an eviction gets no tap device, and waiting for one would delay the VM's next step.
+            let interface = tokio::select! {
+                biased;
+                interface = self.overlay.interface(generation) => interface,
+                () = self.wait_until_superseded(&vm.spec.name, generation) => {
+                    return Err(Refused::Stale(vm.spec.name.clone()).into());
+                }
+            };
             devices.interface =
                 Some(interface.map_err(|why| {
                     StepError::opening(&why, format!("network `{network}`: {why}"))
@@ -239,6 +246,20 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
         devices.hardware = hardware;
         Ok(devices)
+    }
+
+    /// Returns once the VM is neither placed with this generation nor migrating to it.
+    async fn wait_until_superseded(&self, name: &Name, generation: Generation) {
+        let is_current = |state: &State| {
+            state.vms.get(name).is_some_and(|vm| {
+                [vm.placement, vm.moving.map(|it| it.to)]
+                    .into_iter()
+                    .flatten()
+                    .any(|it| it.generation == generation)
+            })
+        };
+        let mut changes = self.cluster.known().changes();
+        while self.cluster.known().look(is_current) && changes.changed().await.is_ok() {}
     }
 }
 

@@ -62,11 +62,19 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             }
             self.start_incoming(vm, moves.to.generation, None).await
         };
-        if let Err(error) = prepared.await {
-            let why = error.to_string();
-            return self.tell_moving(vm, moves, Moving::Failed { why }).await;
-        }
-        self.tell_ready(vm).await
+        let step = match prepared.await {
+            Ok(()) => Moving::Ready,
+            Err(error) => Moving::Failed {
+                why: error.to_string(),
+            },
+        };
+        let told = self.tell_moving(vm, moves, step).await;
+        // The error of a cancelled migration would mark the VM as failed, if it has been placed here since.
+        let is_current = self.cluster.known().look(|state| {
+            let moving = state.vms.get(&vm.spec.name).and_then(|it| it.moving);
+            moving.is_some_and(|it| it.to == moves.to)
+        });
+        if is_current { told } else { Ok(()) }
     }
 
     /// Removes the migrations that have ended from `incoming`, and returns the VMs that did not arrive.
