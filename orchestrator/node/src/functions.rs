@@ -14,6 +14,7 @@
 )]
 
 mod autoscaler;
+mod deadline;
 mod dispatch;
 mod execute;
 mod history;
@@ -86,6 +87,11 @@ pub trait Instance: std::fmt::Debug + Send {
     ) -> BoxFuture<'a, Result<(), Fault>>;
 
     fn pause(&mut self);
+
+    /// `None` if the instance has all its pages.
+    fn paging_clock(&self) -> Option<deadline::PagingClock> {
+        None
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -86,8 +86,7 @@ source = "src"
 runtime = "python"
 handler = "app.handler"
 http = "py.example.com:8080"
-# A new instance's page faults count toward the timeout, and take over 10 s under emulation on a busy host.
-timeout_s = 40
+timeout_s = 10
 memory_mb = 160
 max_instances = 3
 queue_max = 0

@@ -17,7 +17,9 @@ use tokio::time::{Instant, timeout};
 
 use super::pool::Lease;
 use super::triggers::http;
-use super::{Event, Functions, Head, Instance, InvokeError, Origin, Reply, history, lock};
+use super::{
+    Event, Functions, Head, Instance, InvokeError, Origin, Reply, deadline, history, lock,
+};
 use orchestrator_runtime::clock::now_ms;
 
 /// Only the end of an invocation's output is kept.
@@ -140,6 +142,7 @@ impl Functions {
         event: &Event,
         output: &mut Output,
     ) -> Result<(), Fault> {
+        let is_new = lease.instance.is_none();
         let mut instance = match lease.instance.take() {
             Some(idle) => idle.instance,
             None => match self
@@ -150,8 +153,9 @@ impl Functions {
                 None => return Ok(()),
             },
         };
-        let invoked = timeout(
+        let invoked = deadline::within(
             Duration::from_secs(version.timeout_s.into()),
+            instance.paging_clock().filter(|_| is_new),
             instance.invoke(event, output),
         )
         .await;

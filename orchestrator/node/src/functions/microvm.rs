@@ -122,13 +122,13 @@ impl MicroVms {
         );
         let (vm, port, membership) = timeout(START_WAIT_MAX, restored).await??;
         trace.mark(Phase::Hypervisor);
-        let before = self.snapshots.waited(snapshot);
+        let before = snapshot.waited();
         let (link, connection) = connect(port, START_WAIT_MAX).await?;
         trace.mark(Phase::Guest);
         trace.finish(
             network.function.as_str(),
             "function",
-            self.snapshots.waited(snapshot).saturating_sub(before),
+            snapshot.waited().saturating_sub(before),
         );
         // The guest's own configuration already specifies the runtime's process.
         let init = setup.needs_init.then(|| Request::StartFunction {
@@ -249,6 +249,11 @@ impl Instance for MicroVmInstance {
                 .fetch_or(self.is_clone, Ordering::Relaxed);
             Ok(())
         })
+    }
+
+    fn paging_clock(&self) -> Option<super::deadline::PagingClock> {
+        let snapshot = Arc::clone(&self.snapshot);
+        Some(Box::new(move || snapshot.waited()))
     }
 
     fn pause(&mut self) {

@@ -9,7 +9,7 @@
 //!                 `EXPORT@SNAPSHOT` is a lasting user, to which the pager keeps its connections open
 //! ram             a link to the file, whose mount is detached and so vanishes with the pager
 //! working-set     the pages that were read first
-//! waited          the total time of all reads, in microseconds, as a little-endian `u64`
+//! waited          the total time of page faults, and then that of longer reads, in microseconds, as little-endian `u64`s
 //! ```
 
 mod fuse;
@@ -220,6 +220,13 @@ pub fn working_set(pagers: &Path, name: &str) -> Vec<u32> {
 pub fn waited(pagers: &Path, name: &str) -> Duration {
     let bytes = fs::read(pagers.join(name).join(WAITED)).unwrap_or_default();
     Duration::from_micros(bytes.first_chunk().copied().map_or(0, u64::from_le_bytes))
+}
+
+/// Like [`waited`], for a disk, which a guest also reads in longer pieces.
+pub fn waited_for_reads(pagers: &Path, name: &str) -> Duration {
+    let bytes = fs::read(pagers.join(name).join(WAITED)).unwrap_or_default();
+    let totals = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+    totals.map(Duration::from_micros).sum()
 }
 
 fn page_numbers(bytes: &[u8]) -> Vec<u32> {

@@ -57,7 +57,9 @@ pub(super) struct Snapshots {
 #[derive(Debug)]
 pub(super) struct Snapshot {
     pub(super) directory: tempfile::TempDir,
+    pagers: PathBuf,
     memory: Image,
+    disk: Image,
     used_ms: AtomicU64,
     pub(super) was_invoked: AtomicBool,
     needs_working_set: AtomicBool,
@@ -161,17 +163,14 @@ impl Snapshots {
         )?;
         Ok(Arc::new(Snapshot {
             directory,
+            pagers,
             memory,
+            disk,
             used_ms: now_ms().into(),
             was_invoked: false.into(),
             needs_working_set: invoked.is_none().into(),
             boot: OnceCell::new(),
         }))
-    }
-
-    /// How long the instances of this version have waited for their memory so far.
-    pub(super) fn waited(&self, snapshot: &Snapshot) -> Duration {
-        pager::waited(&self.pagers(), &snapshot.memory.name)
     }
 
     fn pagers(&self) -> PathBuf {
@@ -217,6 +216,12 @@ impl Snapshots {
 }
 
 impl Snapshot {
+    /// How long the instances of this version have waited for their memory and disk so far.
+    pub(super) fn waited(&self) -> Duration {
+        pager::waited(&self.pagers, &self.memory.name)
+            + pager::waited_for_reads(&self.pagers, &self.disk.name)
+    }
+
     fn files(&self) -> impl Iterator<Item = PathBuf> {
         ["memory", "disk"]
             .into_iter()

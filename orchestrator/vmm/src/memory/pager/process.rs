@@ -47,7 +47,8 @@ struct Pager {
     windows: Mutex<std::collections::BTreeSet<u64>>,
     /// Blocks to read into the page cache.
     ahead: SyncSender<u32>,
-    waited: Mutex<(Duration, File)>,
+    /// The total time of page faults, and that of longer reads.
+    waited: Mutex<([Duration; 2], File)>,
 }
 
 /// Returns when no VM uses the image.
@@ -69,7 +70,7 @@ fn serve(directory: &Path) -> io::Result<Option<File>> {
         requests: AtomicU64::new(0),
         windows: Mutex::default(),
         ahead,
-        waited: Mutex::new((Duration::ZERO, File::create(directory.join(WAITED))?)),
+        waited: Mutex::new(([Duration::ZERO; 2], File::create(directory.join(WAITED))?)),
     });
     let shared = Arc::clone(&pager);
     spawn(move || {
@@ -144,17 +145,11 @@ impl Pager {
             if let Some((read, _)) = read {
                 read.reply.data(&data);
             }
-            if fault.is_some() {
-                let (total, file) = &mut *lock(&self.waited);
-                *total += since.elapsed();
-                file.write_all_at(
-                    &u64::try_from(total.as_micros())
-                        .unwrap_or(u64::MAX)
-                        .to_le_bytes(),
-                    0,
-                )
+            let (totals, file) = &mut *lock(&self.waited);
+            totals[usize::from(fault.is_none())] += since.elapsed();
+            let micros = totals.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX));
+            file.write_all_at(micros.map(u64::to_le_bytes).as_flattened(), 0)
                 .ok();
-            }
         }
     }
 
