@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::error::ErrorCode;
+use crate::error::{ErrorCode, Reason};
 use crate::model::Name;
 
 pub const RESOURCES_MAX: usize = 100_000;
@@ -59,6 +59,8 @@ pub struct Outcome {
     pub is_left: bool,
     pub error: Option<String>,
     pub code: Option<ErrorCode>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Reason>,
     /// The fields that the declaration leaves to operators, with the values that they keep.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kept: BTreeMap<String, Value>,
@@ -116,6 +118,11 @@ const HIDDEN: [&str; 5] = ["env", "ssh_keys", "tls", "user_data", "value"];
 
 /// The fields that differ, as `cpus: 1 -> 2`.
 pub fn differences(old: &Value, new: &Value) -> Vec<String> {
+    let [old, new] = &[old, new].map(|spec| {
+        let mut spec = spec.clone();
+        crate::written::restore(&mut spec);
+        spec
+    });
     let fields = [old, new]
         .into_iter()
         .filter_map(Value::as_object)

@@ -15,12 +15,13 @@ use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, UPGRADE};
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use crate::error::ErrorCode;
+use crate::error::{ErrorCode, Reason};
 use crate::model::NodeId;
 
 /// Timeout for a response from another node. Long polls respond within 20 s.
@@ -111,6 +112,55 @@ impl ClientError {
     }
 }
 
+/// A [`ClientError`] with its code and reason. Decide by those, and only display the message.
+#[derive(Debug, thiserror::Error)]
+#[error("{error}")]
+#[non_exhaustive]
+pub struct RequestError {
+    pub error: ClientError,
+    pub code: ErrorCode,
+    pub reason: Reason,
+    /// The body of the error response, if there was one.
+    pub body: Bytes,
+}
+
+impl RequestError {
+    /// Releases up to 0.4.0 send only a code, and the first ones only a status.
+    fn parse(server: &Address, status: StatusCode, body: Bytes) -> Self {
+        let json: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let message = json["error"]["message"]
+            .as_str()
+            .or(json["message"].as_str())
+            .map_or_else(|| format!("{server}: {status}"), str::to_owned);
+        let code = ErrorCode::deserialize(&json["error"]["code"]).unwrap_or(status.into());
+        let reason = match Reason::deserialize(&json["error"]["reason"]) {
+            Ok(Reason::Internal) | Err(_) => code.into(),
+            Ok(reason) => reason,
+        };
+        Self {
+            error: ClientError::Refused { status, message },
+            code,
+            reason,
+            body,
+        }
+    }
+}
+
+impl From<ClientError> for RequestError {
+    fn from(error: ClientError) -> Self {
+        let code = match &error {
+            ClientError::Refused { status, .. } => (*status).into(),
+            ClientError::Unreachable { .. } => ErrorCode::Unavailable,
+        };
+        Self {
+            error,
+            code,
+            reason: code.into(),
+            body: Bytes::new(),
+        }
+    }
+}
+
 impl Client {
     /// Sends a request and parses the JSON response.
     pub async fn ask<T: DeserializeOwned>(
@@ -119,8 +169,19 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<T, ClientError> {
+        let response = self.ask_with_reason(method, path, body).await;
+        response.map_err(|it| it.error)
+    }
+
+    /// Like [`Self::ask`], and an error has its code and reason.
+    pub async fn ask_with_reason<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, RequestError> {
         let bytes = self.exchange(method, path, body).await?;
-        serde_json::from_slice(&bytes).map_err(|error| self.unreachable(&error))
+        Ok(serde_json::from_slice(&bytes).map_err(|error| self.unreachable(&error))?)
     }
 
     /// Like [`Self::ask`], without a time limit for the response.
@@ -130,9 +191,8 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<T, ClientError> {
-        self.ask_with_code(method, path, body)
-            .await
-            .map_err(|(error, _)| error)
+        let response = self.ask_patiently_with_reason(method, path, body).await;
+        response.map_err(|it| it.error)
     }
 
     /// Like [`Self::ask_patiently`], and also returns the code of an error.
@@ -142,30 +202,41 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<T, (ClientError, ErrorCode)> {
-        let lost =
-            |error: &dyn std::fmt::Display| (self.unreachable(error), ErrorCode::Unavailable);
-        let request = self
-            .request(method, path, body)
-            .map_err(|error| (error, ErrorCode::Invalid))?;
+        let response = self.ask_patiently_with_reason(method, path, body).await;
+        response.map_err(|it| (it.error, it.code))
+    }
+
+    /// Like [`Self::ask_patiently`], and an error has its code and reason.
+    pub async fn ask_patiently_with_reason<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, RequestError> {
+        let lost = |error: &dyn std::fmt::Display| self.unreachable(error);
+        let request = self.request(method, path, body)?;
         let response = self.send(request).await.map_err(|error| lost(&error))?;
         if !response.status().is_success() {
             return Err(self.refused(response).await);
         }
-        let body = response
-            .into_body()
-            .collect()
-            .await
-            .map_err(|error| lost(&error))?;
-        serde_json::from_slice(&body.to_bytes()).map_err(|error| lost(&error))
+        let body = response.into_body().collect().await;
+        let body = body.map_err(|error| lost(&error))?.to_bytes();
+        Ok(serde_json::from_slice(&body).map_err(|error| lost(&error))?)
     }
 
     /// Sends a GET request and returns the raw body.
     pub async fn bytes(&self, path: &str) -> Result<Bytes, ClientError> {
-        self.exchange(Method::GET, path, None).await
+        let response = self.exchange(Method::GET, path, None).await;
+        response.map_err(|it| it.error)
     }
 
     /// Upgrades a connection to a byte stream for a VM's console or memory.
     pub async fn open(&self, path: &str) -> Result<TokioIo<Upgraded>, ClientError> {
+        self.open_with_reason(path).await.map_err(|it| it.error)
+    }
+
+    /// Like [`Self::open`], and an error has its code and reason.
+    pub async fn open_with_reason(&self, path: &str) -> Result<TokioIo<Upgraded>, RequestError> {
         let request = self.request(Method::GET, path, None)?;
         let (mut parts, body) = request.into_parts();
         parts
@@ -175,7 +246,7 @@ impl Client {
         let answer = self.send(Request::from_parts(parts, body));
         let answer = self.in_time(answer).await?;
         if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(self.refused(answer).await.0);
+            return Err(self.refused(answer).await);
         }
         let upgraded = hyper::upgrade::on(answer).await;
         Ok(TokioIo::new(
@@ -183,16 +254,17 @@ impl Client {
         ))
     }
 
-    async fn exchange(
+    /// Sends a request and returns the raw body.
+    pub async fn exchange(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Bytes, ClientError> {
+    ) -> Result<Bytes, RequestError> {
         let answer = self.send(self.request(method, path, body)?);
         let answer = self.in_time(answer).await?;
         if !answer.status().is_success() {
-            return Err(self.refused(answer).await.0);
+            return Err(self.refused(answer).await);
         }
         let body = async { answer.into_body().collect().await.map_err(io::Error::other) };
         Ok(self.in_time(body).await?.to_bytes())
@@ -262,20 +334,11 @@ impl Client {
         }
     }
 
-    async fn refused(&self, answer: Response<Incoming>) -> (ClientError, ErrorCode) {
+    async fn refused(&self, answer: Response<Incoming>) -> RequestError {
         let status = answer.status();
         let body = answer.into_body().collect().await;
         let body = body.map(|it| it.to_bytes()).unwrap_or_default();
-        let said: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let message = said["error"]["message"]
-            .as_str()
-            .or(said["message"].as_str())
-            .map_or_else(|| format!("{}: {status}", self.address), str::to_owned);
-        let code = serde_json::from_value(said["error"]["code"].clone());
-        (
-            ClientError::Refused { status, message },
-            code.unwrap_or(status.into()),
-        )
+        RequestError::parse(&self.address, status, body)
     }
 
     fn unreachable(&self, why: &dyn std::fmt::Display) -> ClientError {
@@ -330,5 +393,28 @@ impl Connection {
         }
         let body = answer.into_body().collect().await;
         Ok(body.map_err(io::Error::other)?.to_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_error_has_a_reason_whichever_release_sends_it() {
+        let parse = |error: Value| {
+            let (server, body) = (Address::Tcp("node".into()), json!({"error": error}));
+            let error = RequestError::parse(&server, StatusCode::CONFLICT, body.to_string().into());
+            (error.code, error.reason)
+        };
+        let specific = json!({"code": "conflict", "reason": "vm_running"});
+        assert_eq!(parse(specific), (ErrorCode::Conflict, Reason::VmRunning));
+        for reason in [Value::Null, json!("later"), json!(7)] {
+            let error = json!({"code": "in_use", "reason": reason});
+            assert_eq!(parse(error), (ErrorCode::InUse, Reason::InUse));
+        }
+        assert_eq!(parse(Value::Null), (ErrorCode::Conflict, Reason::Conflict));
     }
 }

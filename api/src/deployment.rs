@@ -2,7 +2,8 @@
 
 use std::num::NonZeroU32;
 
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeMap as _;
+use serde::{Deserialize, Serialize, Serializer};
 use utoipa::ToSchema;
 
 use crate::definition::{VmDefinition, require};
@@ -177,7 +178,8 @@ pub enum Rollout {
     RolledBack,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+/// Its JSON also has the template's `autoscale` and `storage_class`, as a user writes them.
+#[derive(Debug, Clone, PartialEq, Deserialize, ToSchema)]
 pub struct DeploymentStatus {
     pub name: Name,
     pub spec: DeploymentSpec,
@@ -192,4 +194,28 @@ pub struct DeploymentStatus {
     pub vms: Vec<Name>,
     /// The template names an image without a version, and a newer one exists. Applying it again starts an update.
     pub has_newer_image: bool,
+}
+
+/// The added fields are outside `spec`, because a released client changes `spec.template.autoscale` and sends the spec back.
+impl Serialize for DeploymentStatus {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("name", &self.name)?;
+        map.serialize_entry("spec", &self.spec)?;
+        map.serialize_entry("rollout", &self.rollout)?;
+        map.serialize_entry("why", &self.why)?;
+        map.serialize_entry("revision", &self.revision)?;
+        map.serialize_entry("replicas", &self.replicas)?;
+        map.serialize_entry("ready", &self.ready)?;
+        map.serialize_entry("updated", &self.updated)?;
+        map.serialize_entry("vms", &self.vms)?;
+        map.serialize_entry("has_newer_image", &self.has_newer_image)?;
+        if let Some(rules) = self.spec.autoscale() {
+            map.serialize_entry("autoscale", rules)?;
+        }
+        if let Some(backing) = self.spec.template.settings.backing() {
+            map.serialize_entry("storage_class", &backing.to_string())?;
+        }
+        map.end()
+    }
 }

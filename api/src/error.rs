@@ -1,4 +1,4 @@
-//! The stable codes of API errors. A message may change in any release, and a code does not.
+//! The stable codes and reasons of API errors. A message may change in any release, and these keep their meanings.
 
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -54,6 +54,82 @@ impl From<StatusCode> for ErrorCode {
             425 | 503 => Self::Unavailable,
             400..500 => Self::Invalid,
             _ => Self::Internal,
+        }
+    }
+}
+
+/// Why a request failed. An error without a specific reason repeats its [`ErrorCode`], and a later release may give it a
+/// specific one. Treat an unknown reason like the error's code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Reason {
+    Invalid,
+    Unauthenticated,
+    Forbidden,
+    NotFound,
+    AlreadyExists,
+    AmbiguousName,
+    InUse,
+    QuotaExceeded,
+    LimitReached,
+    OwnedByOther,
+    ApprovalRequired,
+    UploadRequired,
+    UpgradeRequired,
+    ConcurrentChange,
+    Conflict,
+    TooLarge,
+    RateLimited,
+    Unavailable,
+    /// The node has no such path, perhaps because it is older than the client.
+    NoRoute,
+    /// The VM has to be stopped first.
+    VmRunning,
+    VmNotRunning,
+    /// The request would discard the memory of a suspended VM.
+    VmSuspended,
+    BeingDeleted,
+    /// The guest agent does not respond yet.
+    GuestNotReady,
+    /// A volume, or the group of a VM's disks, has no room for another snapshot.
+    SnapshotLimit,
+    /// Another node took the disk during the request.
+    DiskFenced,
+    /// Flushed writes may exist only on a lost node.
+    WouldLoseWrites,
+    /// The cluster's state was restored on another cluster.
+    ClusterFenced,
+    /// The request ID is too old for its result to be known.
+    RequestExpired,
+    /// Also stands for a reason of a later release.
+    #[serde(other)]
+    Internal,
+}
+
+/// The reason of an error that has no more specific one.
+impl From<ErrorCode> for Reason {
+    fn from(code: ErrorCode) -> Self {
+        match code {
+            ErrorCode::Invalid => Self::Invalid,
+            ErrorCode::Unauthenticated => Self::Unauthenticated,
+            ErrorCode::Forbidden => Self::Forbidden,
+            ErrorCode::NotFound => Self::NotFound,
+            ErrorCode::AlreadyExists => Self::AlreadyExists,
+            ErrorCode::AmbiguousName => Self::AmbiguousName,
+            ErrorCode::InUse => Self::InUse,
+            ErrorCode::QuotaExceeded => Self::QuotaExceeded,
+            ErrorCode::LimitReached => Self::LimitReached,
+            ErrorCode::OwnedByOther => Self::OwnedByOther,
+            ErrorCode::ApprovalRequired => Self::ApprovalRequired,
+            ErrorCode::UploadRequired => Self::UploadRequired,
+            ErrorCode::UpgradeRequired => Self::UpgradeRequired,
+            ErrorCode::ConcurrentChange => Self::ConcurrentChange,
+            ErrorCode::Conflict => Self::Conflict,
+            ErrorCode::TooLarge => Self::TooLarge,
+            ErrorCode::RateLimited => Self::RateLimited,
+            ErrorCode::Unavailable => Self::Unavailable,
+            ErrorCode::Internal => Self::Internal,
         }
     }
 }

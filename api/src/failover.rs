@@ -191,11 +191,15 @@ pub struct VmStatus {
     pub warnings: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload: Option<Box<crate::workload::Workload>>,
+    /// The class that was chosen for its disks, as a user writes it. `settings` has `durable` as `replicated` with the pool `store`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_class: Option<Box<str>>,
 }
 
 impl From<VmDocument> for VmStatus {
     fn from(vm: VmDocument) -> Self {
         Self {
+            storage_class: vm.settings.backing().map(|it| it.to_string().into()),
             vm,
             salvage: Vec::new(),
             warnings: Vec::new(),

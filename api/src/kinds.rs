@@ -148,8 +148,8 @@ impl ResourceKind for Volume {
                 Gib.column("SIZE", "/size_gb"),
                 Text.column("VM", "/vm"),
                 Flag.column("DELETED WITH VM", "/is_deleted_with_vm"),
-                Text.column("CLASS", "/class"),
-                Text.column("POOL", "/pool"),
+                Text.column("CLASS", "/storage_class"),
+                Text.column("POOL", "/ceph_pool"),
             ],
         )
     };

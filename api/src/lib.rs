@@ -32,3 +32,4 @@ pub mod storage;
 pub mod tailscale;
 pub mod volume;
 pub mod workload;
+pub mod written;

@@ -26,13 +26,25 @@ pub struct VolumeDetails {
     /// Its name in GlideFS or Ceph, unless that is `NAME` or `NAMESPACE__NAME`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub export: Option<String>,
+    /// The class as a user writes it. For `durable`, `class` is `replicated` and `pool` is `store`.
+    #[serde(default)]
+    pub storage_class: String,
+    /// The Ceph pool of an `rbd` volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ceph_pool: Option<Name>,
 }
 
 impl From<VolumeStatus> for VolumeDetails {
     fn from(status: VolumeStatus) -> Self {
+        let backing = crate::storage::Backing {
+            class: status.class,
+            pool: status.pool.clone(),
+        };
         Self {
             status,
             export: None,
+            storage_class: backing.to_string(),
+            ceph_pool: backing.rbd_pool(),
         }
     }
 }

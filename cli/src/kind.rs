@@ -4,6 +4,7 @@ use blixard_api::kinds;
 use blixard_api::model::Name;
 use blixard_api::resource::{Format, KindInfo, ResourceKind as _};
 use blixard_api::resources::Done;
+use blixard_api::volume::{VolumeDetails, VolumeStatus};
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -283,6 +284,12 @@ impl Kind {
             crate::image::table(decode(all.into())?)
         } else if *self == NAMESPACE {
             crate::access::namespace_table(all)
+        } else if *self == VOLUME {
+            // Nodes up to 0.4.0 send only the stored form of a class.
+            let volumes = decode::<Vec<VolumeStatus>>(all.into())?.into_iter();
+            self.table(&Vec::from_iter(
+                volumes.map(|it| json!(VolumeDetails::from(it))),
+            ))
         } else {
             self.table(all)
         };

@@ -5,8 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::apply::{Action, ApplyRequest, Declaration, Outcome};
+use blixard_api::client::ClientError;
 use blixard_api::image::ImageRef;
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use serde_json::json;
 
 use crate::image::{base, import};
@@ -85,12 +86,15 @@ impl<'a, C: Cluster> Apply<'a, C> {
                 .take(1),
         );
         (probe.dry_run, probe.prune, probe.source) = (true, false, None);
-        if !probe.resources.is_empty()
-            && self
-                .send(&probe)
-                .await
-                .is_err_and(|it| it.to_string().contains("follows_image"))
-        {
+        let is_malformed = |error| {
+            matches!(error, ManifestError::Api(ClientError::Refused { status, .. })
+                if [StatusCode::BAD_REQUEST, StatusCode::UNPROCESSABLE_ENTITY].contains(&status))
+        };
+        if probe.resources.is_empty() || !self.send(&probe).await.is_err_and(is_malformed) {
+            return;
+        }
+        probe.resources[0].follows_image = false;
+        if self.send(&probe).await.is_ok() {
             for item in &mut self.manifest.items {
                 item.declaration.follows_image = false;
             }

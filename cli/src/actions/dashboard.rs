@@ -9,6 +9,7 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
 use axum::{Json, Router};
+use blixard_api::error::{ErrorCode, Reason};
 use clap::Args;
 use hyper::body::Bytes;
 use hyper::{Method, Request, StatusCode};
@@ -89,7 +90,9 @@ async fn forward(
     body: Bytes,
 ) -> Response {
     let error = |status: StatusCode, message: String| {
-        (status, Json(json!({"error": {"message": message}}))).into_response()
+        let code = ErrorCode::from(status);
+        let error = json!({"code": code, "reason": Reason::from(code), "message": message});
+        (status, Json(json!({"error": error}))).into_response()
     };
     let is_page = parts.method == Method::GET
         && parts

@@ -2,6 +2,7 @@
 
 use blixard_api::model::Name;
 use blixard_api::resource::KindInfo;
+use blixard_api::written;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 use serde_json::Value;
@@ -144,6 +145,7 @@ async fn print_status(context: &Context, mut status: Value, events_of: Option<&N
     if context.json {
         return context.print(&status, "");
     }
+    show_as_written(&mut status);
     remove_nulls(&mut status);
     output::line(
         &toml::to_string_pretty(&status)
@@ -152,6 +154,17 @@ async fn print_status(context: &Context, mut status: Value, events_of: Option<&N
     match events_of {
         Some(_) => events::list(context, events_of).await,
         None => Ok(()),
+    }
+}
+
+/// Gives the spec the form of a resource file, and removes the fields that repeat parts of it for JSON clients.
+fn show_as_written(status: &mut Value) {
+    if let Some(fields) = status.as_object_mut() {
+        fields.retain(|key, _| !["autoscale", "ceph_pool", "storage_class"].contains(&&**key));
+    }
+    match status.get_mut("spec") {
+        Some(spec) => written::restore(spec),
+        None => written::restore(status),
     }
 }
 

@@ -501,8 +501,13 @@ pub(crate) async fn describe(context: &Context, name: &Name) -> Ended {
     if context.json {
         vm.print_json();
     } else {
+        // The class stands once, as its user wrote it.
+        let mut shown = vm.value.clone();
+        shown.item.storage_class = shown.settings.backing().map(|it| it.to_string().into());
+        let settings = &mut shown.item.vm.settings;
+        (settings.storage_class, settings.storage_pool) = (None, None);
         output::line(
-            &toml::to_string_pretty(&vm.value)
+            &toml::to_string_pretty(&shown)
                 .map_err(|error| Failure::refused(format!("{error}; use --json")))?,
         );
         events::list(&context.within(vm.value.namespace.clone()), Some(name)).await?;

@@ -210,6 +210,13 @@ impl<'a> Shared<'a> {
             true => json!({"name": name, "size_gb": status["size_gb"]}),
             false => kind::spec_of(&status),
         };
+        // With the class in one key, a new class replaces all of it.
+        if self
+            .all::<String>(UNSET)
+            .all(|it| it != "template.storage_pool")
+        {
+            blixard_api::written::restore_class(&mut spec);
+        }
         for path in self.all::<String>(UNSET) {
             crate::vm::unset(&mut spec, &in_spec(kind, path)).ok_or_else(|| {
                 Failure::unusable(format!("{} `{name}` has no `{path}`", kind.0.name))

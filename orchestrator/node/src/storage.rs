@@ -5,20 +5,22 @@ mod health;
 pub mod images;
 mod managed;
 pub mod nix;
+mod request;
 mod salvage;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use blixard_api::client::ClientError;
+use blixard_api::client::{ClientError, RequestError};
 use blixard_api::recovery::policy_of;
 use blixard_api::resources::Snapshot;
 use blixard_api::storage::Backing;
 pub use glidefs::GlideFs;
 pub(crate) use glidefs::RELOAD;
-pub use glidefs::{api, send};
+pub use glidefs::api;
 pub use managed::LEFT_MARKER;
 pub use managed::{ManagedError, ManagedGlideFs};
+pub use request::send;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use blixard_api::model::{DiskSpec, Generation, Name};
@@ -147,6 +149,11 @@ pub trait Storage {
         Err(unsupported())
     }
 
+    /// Like [`Self::take_snapshot`], and an error has its reason.
+    async fn take_snapshot_with_reason(&self, disk: &Name, name: &str) -> Result<(), RequestError> {
+        Ok(self.take_snapshot(disk, name).await?)
+    }
+
     /// Oldest first.
     async fn list_snapshots(&self, _disk: &Name) -> Result<Vec<Snapshot>, ClientError> {
         Err(unsupported())
@@ -249,6 +256,15 @@ pub trait Storage {
     async fn drop_stranded(&self, _export: &Name) -> Result<(), DiskError> {
         Ok(())
     }
+}
+
+/// A disk that has left a stopped VM stays in its group until either side starts. If both do, they take the group from each
+/// other, so each waits for a different time.
+pub(crate) async fn back_off(generation: Generation, attempt: u64) {
+    tokio::time::sleep(std::time::Duration::from_millis(
+        (50 + generation.0 % 3 * 250) << attempt,
+    ))
+    .await;
 }
 
 /// Whether the disk exists and has snapshots that a backup policy took.

@@ -30,6 +30,7 @@ use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use blixard_api::client::BYTES;
+use blixard_api::error::Reason;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixListener;
@@ -90,7 +91,9 @@ pub fn public_routes(node: &Node, trust: gateway::Trust) -> axum::Router {
     let (api, document) = api(&gateway);
     let document = Arc::new(std::sync::LazyLock::new(move || openapi::render(&document)));
     let limit = axum::middleware::from_fn_with_state(gateway, gateway::limit_anonymous);
-    let missing = async || ApiError::not_found("there is no such route; see /openapi.json");
+    let missing = async || {
+        ApiError::not_found("there is no such route; see /openapi.json").because(Reason::NoRoute)
+    };
     api.clone()
         .merge(grpc::routes(api, node.cluster.clone()).layer(limit))
         .merge(dashboard::routes())

@@ -1,7 +1,7 @@
 //! Describes operations in OpenAPI.
 
 use axum::http::Method;
-use blixard_api::error::ErrorCode;
+use blixard_api::error::{ErrorCode, Reason};
 use serde_json::{Value, json};
 use utoipa::openapi::extensions::Extensions;
 use utoipa::openapi::path::{OperationBuilder, Parameter, ParameterBuilder, ParameterIn};
@@ -134,9 +134,17 @@ fn parameters(operation: &Operation, components: &mut Components) -> Vec<Paramet
 
 pub(super) fn render(document: &OpenApi) -> Value {
     let mut document = json!(document);
-    let error = json!({"type": "object", "properties": {"code": ErrorCode::schema(), "message": {"type": "string"}}});
+    let error = json!({
+        "type": "object",
+        "required": ["code", "reason", "message"],
+        "properties": {"code": ErrorCode::schema(), "reason": Reason::schema(), "message": {"type": "string"}},
+    });
     document["components"]["schemas"]["Error"] =
         json!({"type": "object", "properties": {"error": error}});
+    // The released Rust type has no fields for these.
+    let deployment = &mut document["components"]["schemas"]["DeploymentStatus"]["properties"];
+    deployment["autoscale"] = json!(blixard_api::deployment::Autoscale::schema());
+    deployment["storage_class"] = json!(String::schema());
     document["components"]["schemas"]["Name"]["pattern"] = NAME_PATTERN.into();
     document["components"]["securitySchemes"] =
         json!({"token": {"type": "http", "scheme": "bearer"}});

@@ -16,7 +16,7 @@ import { route } from "./routes.js";
  * @typedef {Resources & {labels?: Labels, disks: {name: string, size_gb: number, from?: string}[]}} VmSpec
  * @typedef {Named & {phase: string, wanted: string, why: ?string, node: ?string,
  *   moving_to: ?string, migrated_bytes?: number, address: ?string, health: ?string, placement_reason?: string,
- *   salvage?: string[], spec: VmSpec}} Vm
+ *   salvage?: string[], storage_class?: string, spec: VmSpec}} Vm
  * @typedef {Named & {generation: number, busy_ms: number, written_bytes: number}} Activity
  * @typedef {Named & {node: ?string, cached_percent: Record<string, number>}} Warmth
  * @typedef {{wanted: number, free: number}} Shortage
@@ -32,7 +32,7 @@ import { route } from "./routes.js";
  *   error: ?string, output: string}} LogRecord
  * @typedef {Named & {rollout: string, why: ?string, revision: number, replicas: number,
  *   ready: number, updated: number, vms: string[], has_newer_image: boolean,
- *   spec: {template: VmSpec & {autoscale?: Autoscale}}}} Deployment
+ *   autoscale?: Autoscale, storage_class?: string, spec: {template: VmSpec}}} Deployment
  * @typedef {{min: number, max: number, requests?: number, cpu_percent?: number, scale_down_after_s: number}} Autoscale
  * @typedef {{name: string, taken_at: string}} Snapshot
  * @typedef {{vm: string, generation: number, at_ms: number, text: string}} LogLine

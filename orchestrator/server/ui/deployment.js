@@ -68,7 +68,8 @@ function deploymentFacts(deployment) {
     [deployment.rollout === "rolled_back" ? "Requested image" : "Image"]:
       image && el("div", {}, image, deployment.has_newer_image && note("A newer version exists.")),
     "Each replica": `${template.cpus} vCPU, ${mebibytes(template.memory_mb)}`,
-    Autoscaling: template.autoscale ? autoscaleRules(template.autoscale) : null,
+    "Storage class": deployment.storage_class ?? null,
+    Autoscaling: deployment.autoscale ? autoscaleRules(deployment.autoscale) : null,
   });
 }
 
@@ -129,7 +130,7 @@ function deploymentActions(key) {
       if (!isEdited && count.valueAsNumber !== replicas) count.valueAsNumber = replicas;
       patch(
         hint,
-        deployment.spec.template.autoscale && "The autoscaler can change the number of replicas again. ",
+        deployment.autoscale && "The autoscaler can change the number of replicas again. ",
         deployment.rollout === "rolled_back" && "Restart retries the update that was rolled back.",
       );
     },

@@ -127,6 +127,7 @@ function vmFacts(vm) {
     vCPUs: vm.spec.cpus,
     Memory: mebibytes(vm.spec.memory_mb),
     Disks: vm.spec.disks.map((disk) => `${disk.name} (${mebibytes(disk.size_gb * 1024)})`).join(", ") || null,
+    "Storage class": vm.storage_class ?? null,
     Labels: labels(vm.spec.labels),
   });
 }

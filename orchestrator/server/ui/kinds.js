@@ -129,7 +129,9 @@ function statusPage(signal, path, fields) {
     /** @type {Named} */
     const status = await get(path);
     const values = Object.entries(fields).map(([term, cell]) => [term, cell(status) ?? null]);
-    const json = el("pre", { className: "full-height" }, JSON.stringify(status, null, 2));
+    // A volume's `storage_class` and `ceph_pool` replace the two fields that it keeps for released clients.
+    const shown = "storage_class" in status ? { ...status, class: undefined, pool: undefined } : status;
+    const json = el("pre", { className: "full-height" }, JSON.stringify(shown, null, 2));
     return box("stack", card("Status", facts(Object.fromEntries(values))), card("All fields", json));
   });
 }

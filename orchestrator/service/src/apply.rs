@@ -389,7 +389,8 @@ impl<'a> Planner<'a> {
             reader: self.caller.namespace.as_ref(),
         }
         .text(&mut error.message);
-        (step.outcome.error, step.outcome.code) = (Some(error.message), Some(error.code));
+        (step.outcome.code, step.outcome.reason) = (Some(error.code), Some(error.reason));
+        step.outcome.error = Some(error.message);
     }
 
     fn look<T>(&self, read: impl FnOnce(&State) -> T) -> T {

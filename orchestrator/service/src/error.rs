@@ -2,8 +2,8 @@
 
 use std::fmt::Display;
 
-use blixard_api::client::ClientError;
-use blixard_api::error::ErrorCode;
+use blixard_api::client::{ClientError, RequestError};
+use blixard_api::error::{ErrorCode, Reason};
 use hyper::StatusCode;
 
 use orchestrator_cluster::raft::AskError;
@@ -18,20 +18,33 @@ use orchestrator_state::{Refused, ResourceError};
 pub struct ApiError {
     pub status: StatusCode,
     pub code: ErrorCode,
+    pub reason: Reason,
     pub message: String,
 }
 
 impl ApiError {
     pub fn new(status: StatusCode, why: impl Display) -> Self {
+        let code = ErrorCode::from(status);
         Self {
             status,
-            code: status.into(),
+            code,
+            reason: code.into(),
             message: why.to_string(),
         }
     }
 
     pub(crate) fn with_code(self, code: ErrorCode) -> Self {
-        Self { code, ..self }
+        Self {
+            code,
+            reason: code.into(),
+            ..self
+        }
+    }
+
+    /// Refines the error's code, which stays as released.
+    #[must_use]
+    pub fn because(self, reason: Reason) -> Self {
+        Self { reason, ..self }
     }
 
     pub fn invalid(why: impl Display) -> Self {
@@ -61,11 +74,25 @@ impl ApiError {
 
 impl From<ClientError> for ApiError {
     fn from(error: ClientError) -> Self {
+        RequestError::from(error).into()
+    }
+}
+
+/// An error of GlideFS, or of a request that was forwarded to another node.
+impl From<RequestError> for ApiError {
+    fn from(
+        RequestError {
+            error,
+            code,
+            reason,
+            ..
+        }: RequestError,
+    ) -> Self {
         let status = match &error {
             ClientError::Refused { status, .. } => *status,
             ClientError::Unreachable { .. } => StatusCode::SERVICE_UNAVAILABLE,
         };
-        Self::new(status, error)
+        Self::new(status, error).with_code(code).because(reason)
     }
 }
 
@@ -77,7 +104,9 @@ impl From<AskError> for ApiError {
                 | Refused::NoImage(_)
                 | Refused::Resource(ResourceError::NotFound(..)),
             ) => Self::not_found(error),
-            AskError::Refused(why) => Self::conflict(&why).with_code(code_of(&why)),
+            AskError::Refused(why) => Self::conflict(&why)
+                .with_code(code_of(&why))
+                .because(reason_of(&why)),
             AskError::TooNew => Self::conflict(error).with_code(ErrorCode::UpgradeRequired),
             AskError::Unavailable(_) => Self::new(StatusCode::SERVICE_UNAVAILABLE, error),
             AskError::Senseless(_) => Self::invalid(error),
@@ -138,13 +167,6 @@ impl From<InvokeError> for ApiError {
     }
 }
 
-/// The error of a request that was forwarded to another node.
-impl From<(ClientError, ErrorCode)> for ApiError {
-    fn from((error, code): (ClientError, ErrorCode)) -> Self {
-        Self::from(error).with_code(code)
-    }
-}
-
 fn code_of(why: &Refused) -> ErrorCode {
     use ResourceError as E;
     match why {
@@ -177,5 +199,24 @@ fn code_of(why: &Refused) -> ErrorCode {
         Refused::Resource(E::Ambiguous(..)) => ErrorCode::AmbiguousName,
         Refused::Resource(E::NoRecoveryPoint(_) | E::NoVersion(..)) => ErrorCode::NotFound,
         _ => ErrorCode::Conflict,
+    }
+}
+
+fn reason_of(why: &Refused) -> Reason {
+    use ResourceError as E;
+    match why {
+        Refused::Runs(_) => Reason::VmRunning,
+        Refused::NotRunning(_) => Reason::VmNotRunning,
+        Refused::Suspended(_) => Reason::VmSuspended,
+        Refused::Deleted(_) => Reason::BeingDeleted,
+        Refused::HasMachines(_) => Reason::InUse,
+        Refused::Resource(E::WouldLoseWrites(..) | E::NodeAwaited(_)) => Reason::WouldLoseWrites,
+        Refused::Resource(E::Fenced) => Reason::ClusterFenced,
+        Refused::Resource(E::Forgotten) => Reason::RequestExpired,
+        Refused::Resource(E::OldGlideFs(_)) => Reason::UpgradeRequired,
+        Refused::Resource(E::ClusterFull(_) | E::TooManyTags(_) | E::TooManyOperations(_)) => {
+            Reason::LimitReached
+        }
+        other => code_of(other).into(),
     }
 }

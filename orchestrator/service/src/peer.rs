@@ -2,7 +2,7 @@
 //!
 //! A forwarded request is marked, so that its receiver handles it even if the two nodes disagree about the right one.
 
-use blixard_api::client::{Client, ClientError, Stream};
+use blixard_api::client::{Client, ClientError, RequestError, Stream};
 use blixard_api::model::NodeId;
 use blixard_api::requests::Options;
 use hyper::Method;
@@ -54,7 +54,10 @@ impl<H, S> Node<H, S> {
 
 impl Peer {
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        Ok(self.client.ask(Method::GET, &marked(path), None).await?)
+        Ok(self
+            .client
+            .ask_with_reason(Method::GET, &marked(path), None)
+            .await?)
     }
 
     /// A change can wait in the other node's queue for long, so this waits until that node is declared lost.
@@ -70,8 +73,8 @@ impl Peer {
             || known.look(|state| state.nodes.get(&self.node).is_some_and(|it| !it.is_lost));
         let lost = async { while changes.changed().await.is_ok() && is_present() {} };
         let why = tokio::select! {
-            response = self.client.ask_with_code(method, &path, Some(&body).filter(|it| !it.is_null())) => match response {
-                Err((error @ ClientError::Unreachable { .. }, _)) => error.to_string(),
+            response = self.client.ask_patiently_with_reason(method, &path, Some(&body).filter(|it| !it.is_null())) => match response {
+                Err(RequestError { error: error @ ClientError::Unreachable { .. }, .. }) => error.to_string(),
                 response => return Ok(response?),
             },
             () = lost => format!("{} is lost", self.client.address),
@@ -82,11 +85,15 @@ impl Peer {
     }
 
     pub(crate) async fn bytes(&self, path: &str) -> Result<Vec<u8>> {
-        Ok(self.client.bytes(&marked(path)).await?.to_vec())
+        Ok(self
+            .client
+            .exchange(Method::GET, &marked(path), None)
+            .await?
+            .to_vec())
     }
 
     pub(crate) async fn open(&self, path: &str) -> Result<Stream> {
-        Ok(Box::new(self.client.open(&marked(path)).await?))
+        Ok(Box::new(self.client.open_with_reason(&marked(path)).await?))
     }
 }
 

@@ -15,7 +15,9 @@ pub const REVISION: &str = "blixard-revision";
 /// The response keeps the error, so that the gateway can reword it for the caller's namespace.
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let body = serde_json::json!({"error": {"code": self.code, "message": self.message}});
+        let body = serde_json::json!({
+            "error": {"code": self.code, "reason": self.reason, "message": self.message},
+        });
         (self.status, axum::Extension(self), Json(body)).into_response()
     }
 }

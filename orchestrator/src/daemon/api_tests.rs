@@ -3,6 +3,7 @@
 mod apply;
 mod kinds;
 mod namespaces;
+mod reasons;
 
 use axum::body::Body;
 use blixard_api::client::{Address, Client};

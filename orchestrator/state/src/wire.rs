@@ -7,3 +7,4 @@ mod golden;
 pub(crate) mod refusal;
 pub(crate) mod request_ids;
 pub(crate) mod schema;
+mod variant;

@@ -405,7 +405,7 @@ def deployment_logs(page: Page) -> None:
     def add_rules(route: Route) -> None:
         status = route.fetch().json()
         rules = {"min": 0, "max": 5, "requests": 20, "scale_down_after_s": 300}
-        status["spec"]["template"]["autoscale"] = rules
+        status["autoscale"] = rules
         route.fulfill(json=status)
 
     modes: list[bool] = []

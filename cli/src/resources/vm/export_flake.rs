@@ -16,8 +16,14 @@ const URL_PLACEHOLDER: &str = "BLIXARD_URL";
 pub(crate) async fn run(context: &Context, name: &Name) -> Ended {
     let vm = crate::vm::look(context, name, None).await?.definition();
     let url = registered_url();
+    // A flake cannot declare a storage class, so the command in its header has it.
+    let class = vm
+        .settings
+        .backing()
+        .map(|it| format!(" --storage-class {it}"));
     // The URL precedes the VM in the template, so this order never replaces the VM's own text.
     let flake = include_str!("flake-template.nix")
+        .replacen("@CLASS@", &class.unwrap_or_default(), 1)
         .replacen("\"@VM@\"", &to_nix(&describe(&vm), 6), 1)
         .replacen(
             &quote(URL_PLACEHOLDER),

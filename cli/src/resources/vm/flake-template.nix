@@ -1,5 +1,5 @@
 # A NixOS VM with the settings of a Blixard VM. The original image and the data on its volumes are not included.
-# Start it with `blixard vm create NAME --flake .#NAME`, or without Blixard with `nix run`.
+# Start it with `blixard vm create NAME --flake .#NAME@CLASS@`, or without Blixard with `nix run`.
 {
   # The flake URL of Blixard's source, such as "git+file:///home/me/blixard".
   inputs.blixard.url = "BLIXARD_URL";

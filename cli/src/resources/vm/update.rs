@@ -43,10 +43,7 @@ impl Update {
         let vm = super::look(context, &self.name, None).await?;
         let mut table = json!(vm.definition());
         // With the class in one key, a new class replaces all of it.
-        if let Some(backing) = vm.definition().settings.backing() {
-            unset(&mut table, "storage_pool");
-            table["storage_class"] = backing.to_string().into();
-        }
+        blixard_api::written::restore_class(&mut table);
         for path in &self.unset {
             unset(&mut table, path).ok_or_else(|| {
                 Failure::unusable(format!(

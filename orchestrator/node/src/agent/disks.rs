@@ -19,10 +19,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         generation: Generation,
     ) -> Result<Cuts, StepError> {
         let opened = match self.open_each(vm, generation).await {
-            Err(StepError::Disk(error))
-                if grouping::may_be_contended(&error) && has_other_disks(vm) =>
-            {
-                grouping::back_off(generation, 1).await;
+            Err(StepError::Disk(error)) if error.is_final && has_other_disks(vm) => {
+                crate::storage::back_off(generation, 1).await;
                 // The first attempt may have claimed some disks.
                 let created = self
                     .cluster

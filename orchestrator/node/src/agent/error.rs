@@ -1,6 +1,6 @@
 //! The error of the agent's steps and tasks.
 
-use blixard_api::client::ClientError;
+use blixard_api::client::{ClientError, RequestError};
 use orchestrator_cluster::raft::AskError;
 use orchestrator_state::{Refused, ResourceError};
 use orchestrator_vmm::HypervisorError;
@@ -22,9 +22,9 @@ pub enum StepError {
     /// The hypervisor did not start, and another node is to try.
     #[error(transparent)]
     Launch(HypervisorError),
-    /// A request about snapshots or forks failed. It keeps the status that the storage server gave.
+    /// A request about snapshots or forks failed. It keeps the status and reason that the storage server gave.
     #[error(transparent)]
-    Storage(#[from] ClientError),
+    Storage(#[from] RequestError),
     /// The VM's state does not allow the task.
     #[error("{0}")]
     Conflict(String),
@@ -35,6 +35,12 @@ pub enum StepError {
     /// The task ran out of time, and may succeed later.
     #[error("{0}")]
     Unavailable(String),
+}
+
+impl From<ClientError> for StepError {
+    fn from(error: ClientError) -> Self {
+        Self::Storage(error.into())
+    }
 }
 
 impl From<Refused> for StepError {
@@ -66,7 +72,10 @@ impl StepError {
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Disk(error) => !error.is_final,
-            Self::Storage(ClientError::Refused { status, .. }) => status.is_server_error(),
+            Self::Storage(RequestError {
+                error: ClientError::Refused { status, .. },
+                ..
+            }) => status.is_server_error(),
             Self::Cluster(AskError::Refused(Refused::Resource(ResourceError::Locked(_))))
             | Self::Storage(_)
             | Self::Cluster(AskError::Unavailable(_))

@@ -1,11 +1,9 @@
 //! Puts a VM's disks into one GlideFS group, so that a failover finds them all at one instant (rule 48).
 
-use std::time::Duration;
-
 use blixard_api::model::{Generation, Name};
 
 use super::StepError;
-use crate::storage::{DiskError, Storage};
+use crate::storage::{DiskError, Storage, back_off};
 use orchestrator_cluster::raft::Cluster;
 use orchestrator_state::{Grouping, LiveChange, Vm};
 
@@ -33,7 +31,7 @@ pub(super) async fn ensure(
     }
     let grouping = match form(disks, &members, generation).await {
         Ok(grouping) => grouping,
-        Err(error) if may_be_contended(&error) && if_refused == IfRefused::RunApart => {
+        Err(error) if error.is_final && if_refused == IfRefused::RunApart => {
             for disk in members.chunks(1) {
                 form(disks, disk, generation).await?;
             }
@@ -85,7 +83,7 @@ pub(super) async fn form(
                     "this node's GlideFS is too old; upgrade it".to_owned(),
                 ));
             }
-            Err(error) if may_be_contended(&error) && attempt + 1 < ATTEMPTS_MAX => {
+            Err(error) if error.is_final && attempt + 1 < ATTEMPTS_MAX => {
                 back_off(generation, attempt).await;
             }
             Err(error) => return Err(error),
@@ -96,18 +94,4 @@ pub(super) async fn form(
         why: "its group keeps changing".to_owned(),
         is_final: false,
     })
-}
-
-/// GlideFS reports a disk that another node takes during a request as unavailable.
-pub(super) fn may_be_contended(error: &DiskError) -> bool {
-    error.is_final || error.why.contains("is fenced")
-}
-
-/// A disk that has left a stopped VM stays in its group until either side starts. If both do, they take the group from each
-/// other, so each waits for a different time.
-pub(super) async fn back_off(generation: Generation, attempt: u64) {
-    tokio::time::sleep(Duration::from_millis(
-        (50 + generation.0 % 3 * 250) << attempt,
-    ))
-    .await;
 }

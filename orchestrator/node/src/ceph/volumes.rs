@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use blixard_api::client::ClientError;
+use blixard_api::client::{ClientError, RequestError};
 use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::resources::Snapshot;
 use blixard_api::storage::{Backing, Class};
@@ -353,6 +353,17 @@ impl Storage for Volumes {
 
     fn socket(&self) -> &Path {
         self.glidefs.socket()
+    }
+
+    async fn take_snapshot_with_reason(&self, disk: &Name, name: &str) -> Result<(), RequestError> {
+        match self.locate(disk).await.map_err(refused)? {
+            Location::GlideFs => {
+                self.glidefs
+                    .take_snapshot_with_reason(&self.export(disk), name)
+                    .await
+            }
+            _ => Ok(self.take_snapshot(disk, name).await?),
+        }
     }
 
     async fn take_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {

@@ -5,7 +5,8 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use blixard_api::client::{Client, ClientError};
+use blixard_api::client::{Client, ClientError, RequestError};
+use blixard_api::error::Reason;
 use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::resources::Snapshot;
 use glidefs_client::types::{
@@ -16,7 +17,8 @@ use glidefs_client::{Call, Export, Group, IfJournalLost, Scope, server};
 use glidefs_doors::{ServeError, Source, stream};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{DiskError, ExistingDisk, Storage, salvage};
+use super::request::send_with_reason;
+use super::{DiskError, ExistingDisk, Storage, back_off, salvage};
 use orchestrator_runtime::clock::ms_of;
 use orchestrator_state::scheduler::warmth::CachedVolume;
 use orchestrator_vmm::memory::Writes;
@@ -51,8 +53,15 @@ impl GlideFs {
         &self,
         call: Call<T>,
     ) -> Result<T, ClientError> {
+        self.call_with_reason(call).await.map_err(|it| it.error)
+    }
+
+    async fn call_with_reason<T: serde::de::DeserializeOwned>(
+        &self,
+        call: Call<T>,
+    ) -> Result<T, RequestError> {
         let _shared = RELOAD.read().await;
-        send(&self.api, call).await
+        send_with_reason(&self.api, call).await
     }
 
     pub async fn status(&self, export: &Name) -> Result<ExportDocument, ClientError> {
@@ -106,13 +115,8 @@ impl GlideFs {
 
     /// Takes a named snapshot of a disk.
     pub async fn snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
-        let wanted = TakeSnapshotDocument {
-            name: Some(name.to_owned()),
-            request_id: None,
-        };
-        self.call(api(disk).take_snapshot(&wanted, Scope::Member))
-            .await
-            .map(drop)
+        let taken = self.take_snapshot_with_reason(disk, name).await;
+        taken.map_err(|it| it.error)
     }
 
     /// The snapshots of a disk, the oldest first.
@@ -167,12 +171,19 @@ impl GlideFs {
         scope: Scope,
         journal: IfJournalLost,
     ) -> Result<Option<u64>, DiskError> {
+        let promote = || self.call_with_reason(api(disk).promote(&at(generation), scope, journal));
+        let promoted = match promote().await {
+            // Another VM's node took the group meanwhile, for a disk of its own.
+            Err(failure)
+                if failure.reason == Reason::DiskFenced && !failure.error.is_conflict() =>
+            {
+                back_off(generation, 1).await;
+                promote().await
+            }
+            promoted => promoted,
+        };
         // Not `done`, which ignores a missing disk: a VM must not start without all its disks.
-        cut(
-            disk,
-            self.call(api(disk).promote(&at(generation), scope, journal))
-                .await,
-        )
+        cut(disk, promoted.map_err(|it| it.error))
     }
 
     /// With no other disks, this takes the disk out of its group. `None`: the server is too old.
@@ -180,12 +191,12 @@ impl GlideFs {
         &self,
         disk: &Name,
         others: &[Name],
-    ) -> Result<Option<bool>, ClientError> {
+    ) -> Result<Option<bool>, RequestError> {
         match self
-            .call(api(disk).regroup(others.iter().map(Name::to_string).collect(), None))
+            .call_with_reason(api(disk).regroup(others.iter().map(Name::to_string).collect(), None))
             .await
         {
-            Err(error) if error.is_absent() => Ok(None),
+            Err(error) if error.reason == Reason::UpgradeRequired => Ok(None),
             response => Ok(Some(response?.changed)),
         }
     }
@@ -197,7 +208,7 @@ impl GlideFs {
         snapshot: &str,
         before: Option<&str>,
     ) -> Result<(), ClientError> {
-        self.regroup(disk, &[]).await?;
+        self.regroup(disk, &[]).await.map_err(|it| it.error)?;
         let wanted = RestoreDocument {
             snapshot: snapshot.to_owned(),
             before: before.map(str::to_owned),
@@ -303,6 +314,15 @@ impl Storage for GlideFs {
         self.snapshot(disk, name).await
     }
 
+    async fn take_snapshot_with_reason(&self, disk: &Name, name: &str) -> Result<(), RequestError> {
+        let wanted = TakeSnapshotDocument {
+            name: Some(name.to_owned()),
+            request_id: None,
+        };
+        let call = api(disk).take_snapshot(&wanted, Scope::Member);
+        self.call_with_reason(call).await.map(drop)
+    }
+
     async fn list_snapshots(&self, disk: &Name) -> Result<Vec<Snapshot>, ClientError> {
         self.snapshots(disk).await
     }
@@ -322,7 +342,11 @@ impl Storage for GlideFs {
         let changed = self
             .regroup(first, others)
             .await
-            .map_err(|error| failed(first, &error))?;
+            .map_err(|failure| DiskError {
+                // The disks have to be opened again, as if the other node had taken them before this request.
+                is_final: failure.error.is_conflict() || failure.reason == Reason::DiskFenced,
+                ..failed(first, &failure.error)
+            })?;
         // An older server could not take a disk out of a group that it shares with other volumes.
         for disk in disks.iter().filter(|_| changed.is_none()) {
             let export = self
@@ -538,16 +562,6 @@ impl Storage for GlideFs {
     fn socket(&self) -> &Path {
         &self.socket
     }
-}
-
-/// Sends a call at once, even during a reload.
-pub async fn send<T: serde::de::DeserializeOwned>(
-    glidefs: &Client,
-    call: Call<T>,
-) -> Result<T, ClientError> {
-    glidefs
-        .ask(call.method, &call.path, call.body.as_ref())
-        .await
 }
 
 pub fn api(export: &Name) -> Export<'_> {

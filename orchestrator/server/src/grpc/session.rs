@@ -166,11 +166,13 @@ async fn read(response: Response<Body>) -> Result<(HeaderMap, Bytes)> {
             .or(error["message"].as_str())
             .unwrap_or(head.status.as_str()),
     );
-    if let Some(code) = error["error"]["code"]
-        .as_str()
-        .and_then(|it| it.parse().ok())
-    {
-        status.metadata_mut().insert("blixard-code", code);
+    for (key, field) in [("blixard-code", "code"), ("blixard-reason", "reason")] {
+        if let Some(value) = error["error"][field]
+            .as_str()
+            .and_then(|it| it.parse().ok())
+        {
+            status.metadata_mut().insert(key, value);
+        }
     }
     Err(status)
 }

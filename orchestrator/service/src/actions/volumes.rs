@@ -342,7 +342,7 @@ impl Node {
                 };
                 self.run_task(vm, task, &Options::default()).await?;
             }
-            None => self.disks.take_snapshot(name, snapshot).await?,
+            None => self.disks.take_snapshot_with_reason(name, snapshot).await?,
         }
         // A VM snapshot with this name may have begun meanwhile, and its cleanup would delete this one.
         Ok(self

@@ -196,4 +196,5 @@ async fn serve_client(link: Link, client: DuplexStream) -> std::io::Result<u64> 
 
 fn too_early(why: &str) -> ApiError {
     ApiError::new(StatusCode::TOO_EARLY, why.to_owned())
+        .because(blixard_api::error::Reason::GuestNotReady)
 }

@@ -8,6 +8,7 @@ use blixard_api::namespace::SEPARATOR;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::variant::is_variant_of;
 use crate::{
     ArchiveChange, AutomationChange, CephChange, CheckpointChange, Define, DeploymentChange,
     FailoverChange, Found, FunctionChange, GrantChange, HealthChange, ImageChange, KeyChange, Kind,
@@ -258,17 +259,13 @@ impl Serialize for Change {
 impl<'de> Deserialize<'de> for Change {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let json = serde_json::Value::deserialize(deserializer)?;
-        let is_other_topic = |read: &serde_json::Result<Self>| {
-            read.as_ref()
-                .is_err_and(|it| it.to_string().starts_with("unknown variant"))
+        let read = if is_variant_of::<VmChange>(&json) {
+            VmChange::deserialize(&json).map(Self::Vm)
+        } else if is_variant_of::<NodeChange>(&json) {
+            NodeChange::deserialize(&json).map(Self::Node)
+        } else {
+            Self::deserialize(&json)
         };
-        let mut read = VmChange::deserialize(&json).map(Self::Vm);
-        if is_other_topic(&read) {
-            read = NodeChange::deserialize(&json).map(Self::Node);
-        }
-        if is_other_topic(&read) {
-            read = Self::deserialize(&json);
-        }
         read.map_err(D::Error::custom)
     }
 }

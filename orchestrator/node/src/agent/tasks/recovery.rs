@@ -281,7 +281,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                         .await?;
                 }
                 match self.snapshots().remove(volume, name).await {
-                    Err(StepError::Storage(error)) if error.is_absent() => {}
+                    Err(StepError::Storage(failure)) if failure.error.is_absent() => {}
                     removed => removed?,
                 }
             }

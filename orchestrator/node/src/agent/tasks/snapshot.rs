@@ -157,7 +157,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let outcome = match disks {
             [disk] => self
                 .disks
-                .take_snapshot(disk, name)
+                .take_snapshot_with_reason(disk, name)
                 .await
                 .map_err(Into::into),
             _ if vm.placement.is_some() => self.snapshot_paused(vm, disks, name).await,
@@ -251,7 +251,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         self.hypervisor.resume(&instance).await.ok();
         self.refresh_guest(vm, &instance).await;
 
-        self.disks.take_snapshot(&volume.name, name).await?;
+        self.disks
+            .take_snapshot_with_reason(&volume.name, name)
+            .await?;
         Ok(bytes)
     }
 
@@ -290,7 +292,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     }
 
     async fn snapshot_each(&self, disks: &[Name], name: &str) -> Result<(), StepError> {
-        let taken = join_all(disks.iter().map(|it| self.disks.take_snapshot(it, name))).await;
+        let taken = join_all(
+            disks
+                .iter()
+                .map(|it| self.disks.take_snapshot_with_reason(it, name)),
+        )
+        .await;
         Ok(taken.into_iter().collect::<Result<(), _>>()?)
     }
 

@@ -121,7 +121,7 @@ impl Volumes {
         };
         if self.call(api(&export).durability()).await?.durability != wanted {
             // A group has one durability.
-            self.regroup(&export, &[]).await?;
+            self.regroup(&export, &[]).await.map_err(|it| it.error)?;
             self.call(api(&export).set_durability(wanted)).await?;
         }
         Ok(())

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use blixard_api::error::Reason;
 use blixard_api::failover::Condition;
 use blixard_api::model::{Generation, Name};
 use blixard_api::operations::BackupPolicy;
@@ -186,7 +187,7 @@ impl Node {
             // A group's root has a size limit. This makes room for the next attempt.
             for disk in disks
                 .iter()
-                .filter(|_| error.message.contains("delete snapshots of"))
+                .filter(|_| error.reason == Reason::SnapshotLimit)
             {
                 self.snapshots()
                     .prune_automatic(disk, 0, 1, snapshot)
