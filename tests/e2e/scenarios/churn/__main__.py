@@ -31,6 +31,8 @@ from .cluster import require
 from .faults import Faults
 
 CLIENTS = 4
+# On a busy host, a round takes up to this many times its length to reach its commands.
+COMMANDS_PER_S_MIN, STRETCH_MAX = 0.25, 3
 
 
 def main():
@@ -64,9 +66,15 @@ def churn(seed, kind, seconds):
     actors = [Client(f"{seed}/{number}") for number in range(CLIENTS)]
     if kind == "faults":
         actors.append(Faults(seed))
-    deadline = time.time() + seconds
+    began = time.time()
+
+    def is_over():
+        elapsed = time.time() - began
+        is_enough = len(history.commands) >= seconds * COMMANDS_PER_S_MIN
+        return elapsed >= seconds * (1 if is_enough else STRETCH_MAX)
+
     with ThreadPoolExecutor(len(actors)) as pool:
-        list(pool.map(lambda actor: actor.run(deadline), actors))
+        list(pool.map(lambda actor: actor.run(is_over), actors))
 
 
 sys.exit(main())

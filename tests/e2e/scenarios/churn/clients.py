@@ -82,8 +82,8 @@ class Client:
     def __init__(self, seed):
         self.random = random.Random(seed)
 
-    def run(self, deadline):
-        while time.time() < deadline:
+    def run(self, is_over):
+        while not is_over():
             with contextlib.suppress(cluster.Unavailable, Skip):
                 self.step()
             time.sleep(0.2)

@@ -17,11 +17,11 @@ class Faults:
     def __init__(self, seed):
         self.random = random.Random(seed)
 
-    def run(self, deadline):
+    def run(self, is_over):
         for inject in self.deck():
             node, peer = self.random.sample(NODES, 2)
             self.pause(8, 16)
-            if time.time() > deadline:
+            if is_over():
                 return
             inject(node, peer)
 
