@@ -33,8 +33,8 @@ class Point:
         effects = {f"volume/{new}*": UNKNOWN}
         if self.is_vm:
             effects |= {f"vm/{new}/*": UNKNOWN, f"vm/{new}/wanted": "running"}
-        # A VM from the trash takes its volumes back if they are free.
-        volumes = ["*data-*"] if self.words.startswith("trash") else []
+        # A restored VM takes back the free volumes that were not saved with it.
+        volumes = ["*data-*"] if self.is_vm and " restore " in self.words else []
         subjects = (new, self.subject, *volumes)
         words = self.words.format(new=new)
         return Command(kind, words, subjects, effects, self.origin, self.known_fault)
@@ -74,15 +74,28 @@ def whole_backups():
     """Reports the listed backups that lack disks, and returns the others."""
     whole = []
     for item in restorable("backup show"):
-        name, origin = item["name"], backup_origin(item)
-        count = len(item["disks"]) - item["has_memory"]
-        key = f"vm/{name}/disk-count"
-        if not item["is_vm"] or model.allows(key, count, origin.began, origin.ended):
+        name = item["name"]
+        if not item["is_vm"] or has_all_disks(item) or had_unused_disk(item):
             whole.append(item)
         else:
             text = f"backup {item['id']} of {name} has only {item['disks']}"
             history.report(text, known="split-backup")
     return whole
+
+
+def has_all_disks(item):
+    origin, count = backup_origin(item), len(item["disks"]) - item["has_memory"]
+    key = f"vm/{origin.name}/disk-count"
+    return model.allows(key, count, origin.began, origin.ended)
+
+
+def had_unused_disk(item):
+    """A volume that was attached to a stopped VM is backed up apart until the VM runs."""
+    origin = backup_origin(item)
+    writes = [it for it in guests.progress(origin.name) if it.before < origin.began]
+    last_ran = writes[-1].after if writes else 0
+    commands = during(commands_on(origin.name), last_ran, origin.ended)
+    return any(it.kind == "attach" for it in commands)
 
 
 def backup_origin(item):
@@ -96,7 +109,7 @@ def backup_origin(item):
 def backup_point(item):
     origin = backup_origin(item)
     point = catalog_point("backup", item, origin)
-    point.has_all_disks = item["is_vm"]
+    point.has_all_disks = item["is_vm"] and has_all_disks(item)
     runs = [it for it in history.commands if it.began == origin.began]
     if during(history.faults, origin.began, max(origin.ended, runs[0].ended)):
         point.known_fault = "interrupted-backup"
