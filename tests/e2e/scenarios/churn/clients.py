@@ -153,9 +153,8 @@ class Client:
     def snapshot(self, vm, has_memory=False):
         name = new_name("snap")
         words = f"vm snapshot create {vm} {name}" + " --with-memory" * has_memory
-        effects = {f"snapshot/{vm}/{name}": True}
-        if has_memory:
-            effects[f"snapshot/{vm}/{name}/memory"] = True
+        key = f"snapshot/{vm}/{name}"
+        effects = {key: True, f"{key}/memory": has_memory}
         self.send("snapshot", words, [vm], effects, may_fail=has_unused_disk(vm))
 
     def checkpoint(self, vm):

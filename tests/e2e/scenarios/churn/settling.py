@@ -8,7 +8,8 @@ from .history import Command
 
 
 def is_settled(vm):
-    is_at_rest = (vm["wanted"], vm["phase"]) == ("stopped", "asleep")
+    """A VM that dies before its memory is saved ends up asleep instead of suspended."""
+    is_at_rest = vm["phase"] == "asleep" and vm["wanted"] in ("stopped", "suspended")
     return (vm["phase"] == vm["wanted"] or is_at_rest) and not vm["moving_to"]
 
 
