@@ -99,6 +99,14 @@ impl TryFrom<WrittenDeployment> for DeploymentSpec {
     type Error = String;
 
     fn try_from(mut it: WrittenDeployment) -> Result<Self, String> {
+        let stored = it.template.get("autoscale").map(Autoscale::deserialize);
+        if let (Some(rules), Some(Ok(other))) = (it.autoscale, stored)
+            && rules != other
+        {
+            return Err(
+                "`autoscale` and `template.autoscale` differ; send only one of them".to_owned(),
+            );
+        }
         it.template
             .insert("name".to_owned(), it.name.as_str().into());
         it.template.extend(

@@ -62,7 +62,10 @@ mod tests {
         assert_eq!(shown["template"]["env"], env);
         assert_eq!(shown["template"].get("autoscale"), None);
         assert_eq!(shown["template"].get("storage_pool"), None);
-        assert_eq!(DeploymentSpec::deserialize(shown).unwrap(), spec);
+        assert_eq!(DeploymentSpec::deserialize(&shown).unwrap(), spec);
+        shown["template"]["autoscale"] = json!({"max": 9, "requests": 10});
+        let error = DeploymentSpec::deserialize(shown).unwrap_err();
+        assert!(error.to_string().contains("differ"), "{error}");
     }
 
     #[test]

@@ -24,7 +24,7 @@ use world::ETag;
 use super::{RootView, VolumeError};
 use crate::crypto::keys::Secret;
 use crate::format::envelope::Envelope;
-use crate::format::name::VolumeName;
+use crate::format::name::{NAME_BYTES_MAX, VolumeName};
 use crate::format::root::{
     FORMAT_DURABILITY, FORMAT_INLINE, GroupRef, Home, Root, Snapshot, State, Stored,
     TAIL_SEGMENTS_MAX,
@@ -170,7 +170,7 @@ impl Group {
         for root in next.members.iter_mut().filter_map(|it| it.root.as_mut()) {
             root.snapshots.push(Snapshot {
                 id: root.nonce,
-                name: root.name.clone(),
+                name: "x".repeat(NAME_BYTES_MAX),
                 size_bytes: root.size_bytes,
                 content: root.content.clone(),
             });

@@ -96,27 +96,13 @@ pub(super) async fn fork<W: World>(
     if let Some(parent) = registry.owned_volume(name) {
         parent.expect_fork(&fork);
     }
+    let source = wanted.snapshot.as_deref();
     let child = match Box::pin(bucket.fork(&fork)).await {
         Ok(child) => child,
-        Err(error) => return Err(Box::pin(fork_failure(registry, name, wanted, error)).await),
+        Err(error) => return Err(Box::pin(source_failure(registry, name, source, error)).await),
     };
     tracing::info!(export = name, fork = %wanted.name, cut = %child.cut, "forked");
     Ok(document(name, wanted, child))
-}
-
-async fn fork_failure<W: World>(
-    registry: &Registry<W>,
-    name: &str,
-    wanted: &MakeForkDocument,
-    error: VolumeError,
-) -> RequestError {
-    match error {
-        // The parent is in neither the store nor the log.
-        VolumeError::Vanished { .. } if registry.context().local_volume(name, None).is_none() => {
-            no_export(name)
-        }
-        error => source_failure(registry, name, wanted.snapshot.as_deref(), error).await,
-    }
 }
 
 /// Pins the parent meanwhile if the drain is short. A pin without its fork blocks garbage collection.

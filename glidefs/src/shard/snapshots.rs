@@ -75,7 +75,12 @@ pub(super) async fn take<W: World>(
         return Ok(document(name, found));
     }
     let all = export.within(scope);
-    all.iter().try_for_each(|it| check_room(it, &snapshot))?;
+    if let Some(member) = all
+        .iter()
+        .find(|it| listed(it).iter().any(|it| it.name == snapshot))
+    {
+        return Err(taken(member.name(), &snapshot));
+    }
     check_room_of_all(&export.together())?;
     let change = SnapshotChange::Take {
         id,
@@ -87,7 +92,8 @@ pub(super) async fn take<W: World>(
         Some(found) => Ok(document(name, found)),
         // A concurrent request took the name.
         None if after.iter().any(|it| it.name == snapshot) => Err(taken(name, &snapshot)),
-        None => Err(given_up()),
+        // Concurrent snapshots may have taken the room.
+        None => check_room_of_all(&export.together()).and(Err(given_up())),
     }
 }
 
@@ -98,12 +104,8 @@ pub(super) fn id_of_request(name: &str, snapshot: Option<&str>, request: &str) -
     Ok(id)
 }
 
-/// Checks that the name is free and the snapshot limit is not reached.
-fn check_room<W: World>(export: &Export<W>, snapshot: &str) -> Answer<()> {
+fn check_room<W: World>(export: &Export<W>) -> Answer<()> {
     let (name, before) = (export.name(), listed(export));
-    if before.iter().any(|it| it.name == snapshot) {
-        return Err(taken(name, snapshot));
-    }
     if before.iter().filter(|it| !is_of_fork(&it.name)).count() >= SNAPSHOTS_MAX {
         return Err(RequestError::new(
             ControlErrorKind::Conflict,
@@ -116,8 +118,9 @@ fn check_room<W: World>(export: &Export<W>, snapshot: &str) -> Answer<()> {
     Ok(())
 }
 
-/// A group's root has its own size limit.
+/// Checks each member's limit of snapshots, and the size limit of the group's root.
 fn check_room_of_all<W: World>(exports: &[Rc<Export<W>>]) -> Answer<()> {
+    exports.iter().try_for_each(|it| check_room(it))?;
     let volumes = exports.iter().filter_map(|it| it.frames().volume());
     let members = Members::of(volumes.collect());
     let members = members.map_err(|error: VolumeError| volume_failure(&error))?;
@@ -230,6 +233,12 @@ pub(super) async fn source_failure<W: World>(
     snapshot: Option<&str>,
     error: VolumeError,
 ) -> RequestError {
+    // The volume is in neither the store nor the log.
+    if matches!(error, VolumeError::Vanished { .. })
+        && registry.context().local_volume(name, None).is_none()
+    {
+        return no_export(name);
+    }
     let failure = volume_failure(&error);
     let (VolumeError::Invalid(_), Some(snapshot)) = (error, snapshot) else {
         return failure;

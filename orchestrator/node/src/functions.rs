@@ -14,7 +14,7 @@
 )]
 
 mod autoscaler;
-mod deadline;
+pub mod deadline;
 mod dispatch;
 mod execute;
 mod history;

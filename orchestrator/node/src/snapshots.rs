@@ -66,7 +66,7 @@ impl<D: Storage> Snapshots<'_, D> {
             Some(disk) if !is_recorded && taken.len() < vm.spec.disks.len() => ("volume", disk),
             _ => ("VM", &vm.spec.name),
         };
-        Err(StepError::Conflict(format!(
+        Err(StepError::AlreadyExists(format!(
             "{kind} `{name}` already has a snapshot `{snapshot}`; choose another name, or run `blixard {} snapshot delete {name} {snapshot}` first",
             kind.to_lowercase()
         )))

@@ -3,16 +3,18 @@
 use blixard_api::model::{Name, VmSpec};
 use blixard_api::requests::SetState;
 
+use crate::ApiError;
 use blixard_api::definition::VmDefinition;
+use blixard_api::error::Reason;
 use orchestrator_state::{Change, Entry, Phase, Refused, State, Wanted};
 
 /// Refuses a change of an existing VM that would be accepted and then have no effect.
-pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), String> {
+pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), ApiError> {
     let Some(vm) = state.vms.get(&spec.name) else {
         return Ok(());
     };
     if vm.wanted == Wanted::Deleted {
-        return Err(Refused::Deleted(spec.name.clone()).to_string());
+        return Err(Refused::Deleted(spec.name.clone()).into());
     }
     let exists = |disk: &Name| vm.made.contains(disk) || vm.created.contains(disk);
     let is_replaced = state.replaced_image(spec).is_some();
@@ -28,18 +30,18 @@ pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), String> {
 
         if new.from.is_some() && new.from != old.from {
             if let Some(Err(absent)) = new.image().map(|it| state.find_image(&it)) {
-                return Err(absent.to_string());
+                return Err(ApiError::conflict(absent));
             }
-            return Err(format!(
+            return Err(ApiError::conflict(format!(
                 "disk `{}` already exists, so `from` cannot change; give the new disk another name",
                 new.name
-            ));
+            )));
         }
         if new.size_gb < old.size_gb {
-            return Err(format!(
+            return Err(ApiError::conflict(format!(
                 "disk `{}` has {} GiB and cannot shrink; keep that size or raise it",
                 new.name, old.size_gb
-            ));
+            )));
         }
     }
     Ok(())
@@ -98,23 +100,24 @@ pub(super) fn check_init(
 }
 
 /// Refuses a change that would discard the memory of a suspended VM.
-pub(super) fn check_fits_memory(state: &State, definition: &VmDefinition) -> Result<(), String> {
+pub(super) fn check_fits_memory(state: &State, definition: &VmDefinition) -> Result<(), ApiError> {
     let VmDefinition { spec, settings } = definition;
     let changes_settings = state
         .vms
         .get(&spec.name)
         .is_some_and(|it| it.memory.is_some() && it.guest.settings != **settings);
     if (changes_settings || state.outgrows_memory(spec)) && !state.changes_live_to(definition) {
-        return Err(format!(
+        return Err(ApiError::conflict(format!(
             "VM `{}` is suspended, and this change needs a reboot; use `blixard apply --restart`",
             spec.name
-        ));
+        ))
+        .because(Reason::VmSuspended));
     }
     Ok(())
 }
 
 /// Refuses a desired state that the VM cannot reach from its phase, or not without losing data.
-pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Result<(), String> {
+pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Result<(), ApiError> {
     let Some(vm) = state.vms.get(name) else {
         return Ok(());
     };
@@ -126,14 +129,14 @@ pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Res
         .suspend_obstacle()
         .filter(|_| request.wanted == Wanted::Suspended)
     {
-        return Err(format!("`{name}`: {why}"));
+        return Err(ApiError::conflict(format!("`{name}`: {why}")));
     }
     let is_rolling_back = state.operations.values().any(|it| matches!(&it.kind, orchestrator_state::OperationKind::Rollback { vm, .. } if vm == name));
     match request.wanted {
         Wanted::Stopped | Wanted::Asleep if is_rolling_back && vm.guest.rollback.is_some() => {
-            Err(format!(
+            Err(ApiError::conflict(format!(
                 "VM `{name}` is being rolled back, and starts when that is complete; stop it then"
-            ))
+            )))
         }
 
         // The state machine refuses this too, but only after it has cancelled a pending restart.
@@ -142,11 +145,11 @@ pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Res
                 && vm.wanted != Wanted::Suspended
                 && !(is_suspended && state.schema >= 12) =>
         {
-            Err(Refused::NotRunning(name.clone()).to_string())
+            Err(Refused::NotRunning(name.clone()).into())
         }
         // An idle VM suspends itself, so the user may expect a clean shutdown.
         Wanted::Stopped | Wanted::Asleep if is_suspended && !request.at_once => {
-            Err(Refused::Suspended(name.clone()).to_string())
+            Err(Refused::Suspended(name.clone()).into())
         }
         _ => Ok(()),
     }

@@ -63,6 +63,10 @@ impl ApiError {
         Self::new(StatusCode::CONFLICT, why)
     }
 
+    pub(crate) fn not_running(why: impl Display) -> Self {
+        Self::conflict(why).because(Reason::VmNotRunning)
+    }
+
     pub fn unavailable(why: impl Display) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, why)
     }
@@ -127,6 +131,7 @@ impl From<StepError> for ApiError {
             StepError::Disk(error) => error.into(),
             StepError::Storage(error) => error.into(),
             StepError::NotFound(why) => Self::not_found(why),
+            StepError::AlreadyExists(why) => Self::conflict(why).because(Reason::AlreadyExists),
             StepError::Invalid(why) => Self::invalid(why),
             StepError::Unavailable(why) => Self::unavailable(why),
             StepError::Vmm(_)

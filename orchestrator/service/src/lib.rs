@@ -135,7 +135,7 @@ impl<H, S> Node<H, S> {
     async fn admit(
         &self,
         options: &Options,
-        check: impl FnOnce(&State) -> Result<(), String>,
+        check: impl FnOnce(&State) -> Result<()>,
     ) -> Result<()> {
         match self.read(check).await? {
             Err(why)
@@ -144,7 +144,7 @@ impl<H, S> Node<H, S> {
                     .await?
                     .is_none() =>
             {
-                Err(ApiError::conflict(why))
+                Err(why)
             }
             _ => Ok(()),
         }

@@ -53,6 +53,7 @@ fn refusals_have_their_reasons_with_one_shard_and_with_several() -> Result<()> {
             ("PUT exports/a", json!({"size_gb": -1}), 400, Reason::Invalid),
             ("GET exports/absent", json!({}), 404, Reason::ExportNotFound),
             ("GET exports/a/snapshots/v2", json!({}), 404, Reason::SnapshotNotFound),
+            ("POST exports/absent/restore", json!({"snapshot": "v1"}), 404, Reason::ExportNotFound),
             ("GET groups/absent", json!({}), 404, Reason::GroupNotFound),
             ("GET operations/absent", json!({}), 404, Reason::NotFound),
             ("POST exports/a/snapshots", json!({"name": "v1"}), 409, Reason::AlreadyExists),

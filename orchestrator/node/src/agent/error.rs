@@ -31,6 +31,8 @@ pub enum StepError {
     #[error("{0}")]
     NotFound(String),
     #[error("{0}")]
+    AlreadyExists(String),
+    #[error("{0}")]
     Invalid(String),
     /// The task ran out of time, and may succeed later.
     #[error("{0}")]

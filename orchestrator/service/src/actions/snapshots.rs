@@ -336,7 +336,7 @@ fn check_checkpoint(state: &State, vm: &Vm, name: &str) -> Result<()> {
             "VM `{key}` is waiting to resume; run `blixard vm suspend {key}` first"
         )))
     } else if !matches!(vm.phase, Phase::Running | Phase::Suspended) {
-        Err(ApiError::conflict(format!(
+        Err(ApiError::not_running(format!(
             "VM `{key}` is not running or suspended, so it has no memory; start it first"
         )))
     } else if state

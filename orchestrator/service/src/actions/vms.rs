@@ -168,7 +168,8 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
         self.check_spec(vm).await?;
         self.record_older_snapshots(spec).await?;
         self.admit(options, |state| {
-            admission::check_change(state, spec).and(admission::check_image(state, vm))
+            admission::check_change(state, spec)?;
+            admission::check_image(state, vm).map_err(ApiError::conflict)
         })
         .await
     }

@@ -55,7 +55,7 @@ impl<H: Hypervisor, S> Node<H, S> {
 
 impl Node {
     pub async fn vm_usage(&self, name: &Name, options: &Options) -> Result<VmUsage> {
-        let stopped = || ApiError::conflict(format!("VM `{name}` is not running"));
+        let stopped = || ApiError::not_running(format!("VM `{name}` is not running"));
         let (node, generation) = self
             .last_known_vm(name)
             .await?

@@ -100,9 +100,8 @@ impl Rules for kinds::Vm {
                 "`autoscale` is for a deployment; write [[deployment]], with this VM as its template",
             ));
         }
-        admission::check_change(state, &spec.spec)
-            .and(admission::check_image(state, spec))
-            .map_err(ApiError::conflict)
+        admission::check_change(state, &spec.spec)?;
+        admission::check_image(state, spec).map_err(ApiError::conflict)
     }
 
     fn confine(state: &State, spec: &Self::Spec) -> Result<()> {

@@ -5,7 +5,7 @@ use blixard_api::kinds;
 use blixard_api::model::DiskSpec;
 use blixard_api::model::Name;
 use blixard_api::requests::Options;
-use blixard_api::storage::{Backing, VolumeSpec};
+use blixard_api::storage::{Backing, Class, VolumeSpec};
 use serde_json::Value;
 
 use super::{Deletion, Diff, Host, Localizer, Rules, Visit, names};
@@ -95,12 +95,16 @@ impl Rules for kinds::Volume {
             limits: None,
             ..spec.disk.clone()
         };
+        // `replicated` alone is another class than `durable`, which has a pool.
+        let keeps_pool = spec
+            .class
+            .is_none_or(|it| it == Class::Rbd && it == volume.class);
         let diff = Diff::of::<Self>(
             state,
             &VolumeSpec {
                 disk,
                 class: spec.class.or(Some(volume.class)),
-                pool: spec.pool.clone().or(volume.pool),
+                pool: spec.pool.clone().or(volume.pool.filter(|_| keeps_pool)),
             },
         );
         let grows_it = |it: &Declaration| {

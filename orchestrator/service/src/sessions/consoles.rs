@@ -74,7 +74,7 @@ impl<H: Hypervisor, S> Node<H, S> {
 
     pub async fn open_console(&self, name: &Name, options: &Options) -> Result<Stream> {
         let stopped = || {
-            ApiError::conflict(format!(
+            ApiError::not_running(format!(
                 "VM `{name}` is not running; run `blixard vm start {name}` first"
             ))
         };

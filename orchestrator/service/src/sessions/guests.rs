@@ -160,7 +160,7 @@ impl<H: Hypervisor, S> Node<H, S> {
                 "VM `{name}` has failed; see `blixard describe {name}`"
             )));
         } else if vm.wanted != Wanted::Running && !vm.restarts {
-            return Err(ApiError::conflict(format!(
+            return Err(ApiError::not_running(format!(
                 "VM `{name}` is not running; run `blixard vm start {name}` first"
             )));
         }

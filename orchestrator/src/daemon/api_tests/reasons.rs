@@ -42,10 +42,13 @@ async fn a_reason_refines_the_released_code() {
         ("shop GET later", "not_found", "no_route"),
         ("shop GET vms/absent", "not_found", "not_found"),
         ("shop POST vms/web/migrate", "conflict", "vm_not_running"),
+        ("shop GET vms/web/usage", "conflict", "vm_not_running"),
     ] {
         api.refuses(code, line, json!({})).await;
         assert_eq!(api.reason(line, json!({})).await, reason, "{line}");
     }
+    let suspend = api.reason("shop POST vms/web/want", json!({"wanted": "suspended"}));
+    assert_eq!(suspend.await, "vm_not_running");
 }
 
 #[tokio::test]
@@ -62,6 +65,18 @@ async fn a_status_has_the_class_and_the_autoscaling_rules_as_written() {
     assert_eq!(volume["storage_class"], "durable");
     assert_eq!(volume.get("ceph_pool"), None);
     assert_eq!([&volume["class"], &volume["pool"]], ["replicated", "store"]);
+
+    let plain = json!({"kind": "volume", "spec": {"name": "db", "size_gb": volume["size_gb"], "class": "glidefs"}});
+    let outcomes = api
+        .ok(
+            "shop POST apply",
+            json!({"resources": [plain], "dry_run": true}),
+        )
+        .await;
+    assert_eq!(
+        outcomes[0]["changes"],
+        json!([r#"class: "durable" -> "glidefs""#])
+    );
 
     let rules = json!({"min": 1, "max": 3, "requests": 10, "scale_down_after_s": 60});
     let template = json!({"disks": [{"name": "root"}], "health": {"port": 80}});

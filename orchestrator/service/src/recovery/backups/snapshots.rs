@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::{ApiError, Node, Result};
 use orchestrator_cluster::raft::AskError;
 use orchestrator_node::operations::Task;
+use orchestrator_node::snapshots::SNAPSHOTS_MAX;
 use orchestrator_node::storage::Storage as _;
 use orchestrator_node::volume_locks;
 use orchestrator_runtime::clock::now_ms;
@@ -184,14 +185,8 @@ impl Node {
             .run_task(&vm.spec.name, task, &Options::default())
             .await
         {
-            // A group's root has a size limit. This makes room for the next attempt.
-            for disk in disks
-                .iter()
-                .filter(|_| error.reason == Reason::SnapshotLimit)
-            {
-                self.snapshots()
-                    .prune_automatic(disk, 0, 1, snapshot)
-                    .await?;
+            if error.reason == Reason::SnapshotLimit {
+                self.make_room_in_group(disks, snapshot).await?;
             }
             return Err(error);
         }
@@ -216,6 +211,22 @@ impl Node {
             ) {
                 self.snapshots().remove(disk, &old).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Deletes automatic snapshots if the group's root is full, so that the next attempt fits. If a disk has reached its own
+    /// limit, deleting those of the other disks would gain nothing.
+    async fn make_room_in_group(&self, disks: &[Name], snapshot: &str) -> Result<()> {
+        for disk in disks {
+            if self.disks.list_snapshots(disk).await?.len() >= SNAPSHOTS_MAX {
+                return Ok(());
+            }
+        }
+        for disk in disks {
+            self.snapshots()
+                .prune_automatic(disk, 0, 1, snapshot)
+                .await?;
         }
         Ok(())
     }
