@@ -72,6 +72,41 @@ fn the_memory_and_sandboxes_of_release_0_3_0_open() -> Result<()> {
 }
 
 #[tier(standard)]
+#[requires(cluster, "protoc", "qemu-img", "qemu-io")]
+#[test]
+fn the_data_of_release_0_4_0_opens() -> Result<()> {
+    run("released-inline", &[])
+}
+
+#[tier(standard)]
+#[requires(cluster, "pebble", "openssl")]
+#[test]
+fn a_route_gets_a_certificate_by_acme_and_keeps_it() -> Result<()> {
+    run("acme", &[])
+}
+
+#[tier(standard)]
+#[requires(cluster, "gcc")]
+#[test]
+fn a_deployment_scales_with_its_requests_and_wakes_from_zero() -> Result<()> {
+    run("autoscaling", &[])
+}
+
+#[tier(full, faults)]
+#[requires(cluster, "cc")]
+#[test]
+fn acknowledged_changes_hold_through_random_commands_and_faults() -> Result<()> {
+    run("churn", &["90", "240", "1"])
+}
+
+#[tier(full, recovery)]
+#[requires(cluster, "qemu-io")]
+#[test]
+fn a_backup_makes_room_in_a_full_group() -> Result<()> {
+    run("full-group", &[])
+}
+
+#[tier(standard)]
 #[requires(cluster)]
 #[test]
 fn vms_on_a_network_stay_connected_and_isolated() -> Result<()> {
