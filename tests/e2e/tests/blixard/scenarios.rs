@@ -93,10 +93,10 @@ fn a_deployment_scales_with_its_requests_and_wakes_from_zero() -> Result<()> {
 }
 
 #[tier(full, faults)]
-#[requires(cluster, "cc")]
+#[requires(cluster, "cc", "nft", "nsenter")]
 #[test]
 fn acknowledged_changes_hold_through_random_commands_and_faults() -> Result<()> {
-    run("churn", &["90", "240", "1"])
+    run("churn", &["90", "240", "1", "2", "3"])
 }
 
 #[tier(full, recovery)]
