@@ -178,7 +178,7 @@ mod tests {
                 .is_some_and(|it| it.state == OperationState::Running)
         );
         assert!(operations.get(&(RUNNING_MAX - 1).to_string()).is_none());
-        let error = RequestError::shutting_down();
+        let error = RequestError::shutting_down().reworded(|_| "broken".to_owned());
         operations.end("0", Some(error), String::new());
         assert_eq!(operations.reasons()["0"], Reason::ShuttingDown);
         let ended = operations.get("0").expect("known");
@@ -189,6 +189,7 @@ mod tests {
         assert_eq!(operations.begun("0"), None, "it is tried again");
         operations.begin(operation(0)).expect("room");
         assert_eq!(operations.begun("0"), Some(operation(0)));
+        assert!(operations.reasons().is_empty());
         assert_eq!(operations.all().iter().filter(|it| it.id == "0").count(), 1);
     }
 }
