@@ -11,6 +11,7 @@ KNOWN_FAULTS = {
     "disturbed-backup": "a backup run fails if a VM or volume changes meanwhile",
     "interrupted-backup": "a backup whose run met a fault is listed but may not restore",
     "split-backup": "a backup can stay listed after some of its disks have expired",
+    "unsaved-disk": "a backup that lacks a newly attached disk needs the live volume",
     "interrupted-copy": "an interrupted `volume create --from` keeps its source's objects",
     "killed-pager": "a killed pager's directory stays until its node starts another",
 }

@@ -113,6 +113,8 @@ def backup_point(item):
     runs = [it for it in history.commands if it.began == origin.began]
     if during(history.faults, origin.began, max(origin.ended, runs[0].ended)):
         point.known_fault = "interrupted-backup"
+    elif item["is_vm"] and had_unused_disk(item):
+        point.known_fault = "unsaved-disk"
     return point
 
 
