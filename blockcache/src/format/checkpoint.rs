@@ -1,8 +1,49 @@
 //! Serializes the log's in-memory state, so that startup need not read every footer. Does no I/O. See
-//! `docs/format/index.md` for the layout.
+//! `docs/format/index.md` for when a checkpoint is valid.
 //!
 //! A checkpoint is only an optimization: replay rebuilds the same state in about 60 ms per GB of small writes. A
 //! doubtful checkpoint is therefore ignored, never repaired.
+//!
+//! # Header page
+//!
+//! ```text
+//! offset  bytes
+//! 0       8      "GLIDEIDX"
+//! 8       2      format: 1
+//! 10      16     cache id
+//! 26      8      superblock generation
+//! 34      8      body length
+//! 42      4      body CRC
+//! 508     4      CRC of bytes 0..508
+//! ```
+//!
+//! # Body
+//!
+//! Integers have fixed widths, given in bytes. `[…]` is a 4-byte count followed by entries. A position is a page number
+//! in the log. Times are monotonic nanoseconds.
+//!
+//! ```text
+//! counters     next batch, first ready ordinal, next write ordinal, next fill ordinal, next age,
+//!              newest state or moved record, time of newest write (8 each)
+//! chunks       [kind (1): 0 empty, 1 writes, 2 frames;
+//!               unless empty: life id, ordinal (8), age (8), pages written (4), [CRC (4)]]
+//! footerless   [chunk (4), batch count (4), first LSN (8), last LSN (8), length (4), descriptors as in a footer]
+//! ready        [chunk (4), life id]
+//! open chunk   chunk (4; all ones if none), page of the next batch (4)
+//! volumes      [state record, last seq (8), recorded published seq (8), LSN of newest record (8),
+//!               LSN of newest state (8), chunk of that state (4), regions, overlays, zeros, unpublished]
+//! frames       [object id, frame (4), position (8), pages (4)]
+//!
+//! regions      [number of the 512-page region (8), then
+//!               tag 0: count (2), and per page its offset (2) and position (4); or
+//!               tag 1: 512 positions (4 each; 0 if absent)]
+//! overlays     [page (8), count (1), and per overlay its position (4) and sector mask (1)]
+//! zeros        [first page, end, seq (8 each)]
+//! unpublished  [seq (8), kind (1), payload, chunk (4), log bytes (4), time (8), moved (1)]
+//!   kind 1     pages: first, end, position (8 each)
+//!   kind 2     sectors: page (8), position (8), mask (1)
+//!   kind 3     zeros: first, end (8 each)
+//! ```
 
 use std::collections::{BTreeMap, VecDeque};
 

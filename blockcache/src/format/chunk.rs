@@ -1,8 +1,57 @@
-//! Encodes and decodes chunk headers, footers and the superblock. Pure; see `docs/format/log.md` for the layout.
+//! Encodes and decodes chunk headers, footers and the superblock. Pure; `docs/format/log.md` explains their use.
 //!
 //! A chunk is a fixed region of the log file, and each reuse of it is a new "life". It holds a header page, batches,
 //! and a footer that repeats every descriptor, so that recovery need not read data. A chunk without a footer is scanned
 //! batch by batch.
+//!
+//! # Superblock
+//!
+//! ```text
+//! offset  bytes
+//! 0       8      "GLIDELOG"
+//! 8       2      format: 1
+//! 10      16     cache id (rule 18)
+//! 26      4      chunk size: a power of two, at least 64 KiB
+//! 30      8      generation
+//! 38      8      oldest_live: write chunks with lower ordinals are evicted
+//! 46      1      stopped: a write or fsync failed
+//! 47      1      damaged: a loss is not yet recorded in every affected volume's state
+//! 48      8      answered_lsn: at the stop, the last batch that was durable, or written with more than copies
+//! 56      1      forgot: state records were lost; volumes that this cache owns but does not know are damaged
+//! 508     4      CRC of bytes 0..508
+//! ```
+//!
+//! # Chunk header
+//!
+//! ```text
+//! offset  bytes
+//! 0       4      "GCHK"
+//! 4       2      format
+//! 6       2      kind: 1 writes and states, 2 frames
+//! 8       16     life: random id, renewed on reuse (rule 4)
+//! 24      8      ordinal, consecutive within each kind
+//! 32      8      oldest_live
+//! 40      8      durable_ordinal: write chunks up to this one had durable headers
+//! 48      16     id of this server run
+//! 64      16     id of the previous run
+//! 80      8      accepted_lsn: last valid batch when this run started
+//! 508     4      CRC of bytes 0..508
+//! ```
+//!
+//! # Footer
+//!
+//! The footer occupies whole pages at the end of the chunk.
+//!
+//! ```text
+//! offset  bytes
+//! 0              per batch: LSN (8), page in the chunk (4), length (4), descriptors
+//! end-40  4      "GFOT"
+//! end-36  4      length of the batch list
+//! end-32  4      batch count
+//! end-28  8      first LSN
+//! end-20  8      last LSN
+//! end-4   4      CRC of the life id and the preceding footer bytes
+//! ```
 
 use world::buf::is_zero;
 

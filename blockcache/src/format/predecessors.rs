@@ -1,5 +1,5 @@
 //! The unused end of a batch header lists the volumes that had records in the preceding batches. If one of those
-//! batches is lost, recovery can then clear the other volumes. `docs/format/log.md` has the layout.
+//! batches is lost, recovery can then clear the other volumes. `record.rs` has the layout.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;

@@ -1,8 +1,60 @@
-//! Encodes and decodes the log's records and batches. Pure; see `docs/format/log.md` for the layout.
+//! Encodes and decodes the log's records and batches. Pure; `docs/format/log.md` explains their use.
 //!
 //! A batch is one header page followed by its records' data pages. The header CRC covers the chunk's random life ID, so
 //! batches from an earlier use of the chunk are invalid (rule 4). Each data page has a CRC in its record's descriptor,
 //! verified on every read.
+//!
+//! # Batch header
+//!
+//! ```text
+//! offset  bytes
+//! 0       4      "GBAT"
+//! 4       4      CRC of the life id and bytes 8..4096
+//! 8       8      LSN, consecutive across write chunks; in frame chunks, the page number
+//! 16      8      durable_lsn: last durable batch at the time of writing
+//! 24      4      data page count
+//! 28      4      end of the descriptors
+//! 32             descriptors, then zeros
+//! 4093-5n 5n     predecessors, newest last; each: LSN distance (1), first 4 bytes of a volume id
+//! 4093    2      n
+//! 4095    1      number of preceding batches that the list describes completely, at most 16
+//! ```
+//!
+//! # Descriptors
+//!
+//! A stamp is the volume id, epoch (8) and seq (8). Numbers in parentheses are sizes in bytes.
+//!
+//! ```text
+//! kind       fields                                                         data pages
+//! 1 write    stamp, first page (8), count (4; at most 256), CRC per page    count
+//! 2 partial  stamp, page (8), sector mask (1; bit 0 is first), CRC          1, sectors in place
+//! 3 zero     stamp, first page (8), end page (8)                            0
+//! 4 state    see below                                                      0
+//! 5 frame    object id, frame (4), count (4), CRC per page                  count
+//! 6 moved    a complete descriptor of kind 1, 2 or 3                        as that kind
+//! ```
+//!
+//! # State record
+//!
+//! Here `text` is a length (2) followed by UTF-8.
+//!
+//! ```text
+//! bytes
+//! 16     volume id
+//! text   name
+//! 8      size in bytes
+//! 8      epoch
+//! 16     nonce of the last root known to be this log's
+//! 8      published seq
+//! 8      last seq
+//! 8      LSN before which this volume's writes are invalid (rule 11)
+//! 1      attached
+//! 1      damaged: a loss awaits acceptance
+//! 1      intent count, at most 8; each: nonce (16), cut (8), ETag to replace (text)
+//! 1      accepted loss count, at most 4; each: LSN (8), highest valid seq before that LSN (8)
+//! 1      pending fork count, at most 16; each: volume id, cut (8), snapshot published (1)
+//! 1      1 for an unpublished fork, followed by parent id, parent name (text), cut (8)
+//! ```
 
 use smallvec::SmallVec;
 use world::ETag;
