@@ -171,8 +171,11 @@ class Client:
         stopped = wanted(vm, "stopped")
         if self.send("stop", f"vm stop {vm} --now", [vm], stopped, may_boot=True):
             effects = {"wanted": "running", "memory": UNKNOWN, "disk*": UNKNOWN}
+            effects = vm_effects(vm, effects)
+            # The rollback names the snapshot that keeps the replaced state.
+            effects[f"snapshot/{vm}/before-restore-*"] = UNKNOWN
             words = f"vm snapshot restore {vm} {name}"
-            self.send("rollback", words, [vm], vm_effects(vm, effects), origin=origin)
+            self.send("rollback", words, [vm], effects, origin=origin)
 
     def fork(self, vm):
         snapshots = list(recovery.vm_snapshots(vm).items())
