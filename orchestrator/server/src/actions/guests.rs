@@ -125,14 +125,11 @@ async fn console_input(
     console
         .write_all(text.as_bytes())
         .await
-        .and(console.flush().await)
+        .and(console.shutdown().await)
         .map_err(ApiError::conflict)?;
-    // A serial port reads slowly, and drops the rest of its input when the connection closes.
-    tokio::time::timeout(
-        std::time::Duration::from_millis(50 + text.len() as u64),
-        tokio::io::copy(&mut console, &mut tokio::io::sink()),
-    )
-    .await
-    .ok();
+    // The session ends once the guest has read the input.
+    tokio::io::copy(&mut console, &mut tokio::io::sink())
+        .await
+        .ok();
     Ok(Json(()))
 }
