@@ -5,7 +5,7 @@
 //! the intent to publish it are durable before the store is contacted (rules 5, 11). Background tasks (`tasks.rs`)
 //! write, persist, seal and evict.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,6 +19,7 @@ use world::{DiskError, ETag, Instant, World};
 
 use crate::format::chunk::Superblock;
 use crate::format::record::{INTENTS_MAX, TEXT_BYTES_MAX, VolumeState};
+use crate::index::fills::FillIndex;
 use crate::log::usage::Tenant;
 use crate::log::{Log, Open, Spare, Volume};
 use crate::scheduling::prezero::Prezero;
@@ -34,6 +35,7 @@ mod open;
 mod read;
 mod shared;
 mod shrink;
+mod siblings;
 mod tasks;
 mod together;
 mod volume;
@@ -43,6 +45,7 @@ pub use fork::{ForkBase, NewFork, PendingFork};
 pub use open::CACHE_BYTES_MAX;
 pub use read::fill_reads::FillRead;
 pub(crate) use read::scan::{READS_MAX, Reader, is_fill, recovered};
+pub use siblings::SharedFills;
 pub use together::{CutPart, NewIntent};
 
 /// The largest single write; a client's request is at most this long.
@@ -311,6 +314,9 @@ struct Shared<W: World> {
     stranded: std::cell::Cell<(Instant, u64)>,
     prezero: RefCell<Prezero>,
     filling: read::fills::Filling,
+    /// Unset on a server with one shard.
+    siblings: OnceCell<siblings::Siblings<W>>,
+    spills: evict::spill::Spills,
     /// A reusable buffer for writing fills.
     spare_fill: std::cell::Cell<world::Buf>,
     /// Buffers for disk reads.
@@ -423,14 +429,20 @@ impl<W: World> Cache<W> {
         self.shared.writers_waiting.get() > 0
     }
 
-    /// Bytes that are free or evictable. On a full disk, only the file's current size counts.
+    /// Bytes that are free or evictable. On a full disk, only the file's current size counts. Shards that share their
+    /// fills are assumed to have as much as this one.
     pub fn clean_room_bytes(&self) -> u64 {
         let log = self.shared.log.borrow();
         let size = match self.shared.full_at.get() {
             Some(_) => log.chunks.len() as u64 * log.chunk_bytes(),
             None => self.shared.config.size_bytes_max,
         };
-        size.saturating_sub(log.dirty_bytes)
+        size.saturating_sub(log.dirty_bytes) * self.shard_count()
+    }
+
+    /// The configured size of all caches that share their fills.
+    pub fn shared_size_bytes(&self) -> u64 {
+        self.shared.config.size_bytes_max * self.shard_count()
     }
 
     /// Whether the disk has failed.
@@ -452,7 +464,7 @@ impl<W: World> Cache<W> {
             size_bytes: self.shared.config.size_bytes_max,
             used_bytes: log.chunks.used_count() as u64 * log.chunk_bytes(),
             dirty_bytes: log.dirty_bytes,
-            index_bytes: log.fills.memory_bytes()
+            index_bytes: log.fills.with(FillIndex::memory_bytes)
                 + log
                     .volumes
                     .values()
@@ -461,10 +473,10 @@ impl<W: World> Cache<W> {
                 + log
                     .chunks
                     .iter()
-                    .map(|chunk| (size_of_val(&*chunk.crcs) + size_of_val(&*chunk.usage)) as u64)
+                    .map(|chunk| (size_of_val(&**chunk.crcs) + size_of_val(&*chunk.usage)) as u64)
                     .sum::<u64>(),
             volumes: log.volumes.len() as u64,
-            fills: log.fills.len() as u64,
+            fills: log.fills.with(FillIndex::len) as u64,
             persists: counters.persists,
             evictions: counters.evictions,
             copied_pages: counters.copied_pages,

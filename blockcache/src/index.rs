@@ -5,6 +5,7 @@
 //! bytes per page and one lookup; a tree of pages takes many times the memory and fifty times as long. A sparse region
 //! uses a short list instead, because scattered pages would otherwise cost 2 KiB each.
 
+pub(crate) mod directory;
 pub(crate) mod fills;
 mod image;
 mod older;

@@ -33,7 +33,7 @@ pub use cache::Planted;
 pub use cache::{
     CACHE_BYTES_MAX, Cache, CacheConfig, CacheStats, CacheVolume, Cut, CutContent, CutExtent,
     CutPart, FillKey, FillRead, ForkBase, Intent, Known, LocalVolume, Looked, Missing, NewFork,
-    NewIntent, Opened, Patch, PendingFork, VolumeCounts, WRITE_BYTES_MAX,
+    NewIntent, Opened, Patch, PendingFork, SharedFills, VolumeCounts, WRITE_BYTES_MAX,
 };
 pub use error::CacheError;
 pub use format::record::FORKS_MAX;

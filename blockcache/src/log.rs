@@ -29,7 +29,8 @@ use world::{Buf, Instant};
 use crate::cache::VolumeCounts;
 use crate::format::chunk::{ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES};
 use crate::format::record::{Loss, PAGE, VolumeState};
-use crate::index::fills::FillIndex;
+use crate::index::directory::{FillChunk, FillDirectory};
+use crate::index::fills::FillAt;
 use crate::index::{Position, VolumeIndex};
 use crate::scheduling::fairness::{Contention, Lead};
 use crate::scheduling::flush_prediction::FlushPredictor;
@@ -162,7 +163,7 @@ pub(crate) struct Log {
     pub(crate) volumes: BTreeMap<Id, Volume>,
     /// The volumes by the hash of their name. Entries of dropped or renamed volumes are removed lazily.
     names: BTreeSet<(u32, Id)>,
-    pub(crate) fills: FillIndex,
+    pub(crate) fills: FillDirectory,
     pub(crate) open: Option<Open>,
     pub(crate) ready: VecDeque<ChunkNo>,
     pub(crate) ready_fills: Option<ChunkNo>,
@@ -211,7 +212,7 @@ impl Log {
             chunks: Chunks::default(),
             volumes: BTreeMap::new(),
             names: BTreeSet::new(),
-            fills: FillIndex::default(),
+            fills: FillDirectory::default(),
             open: None,
             ready: VecDeque::new(),
             ready_fills: None,
@@ -299,6 +300,7 @@ impl Log {
         let run = self.run;
         let state = self.chunk(no).state;
         assert_eq!(state, ChunkState::Free, "chunk {no} is in use");
+        self.fills.retire(self.position(no, 0));
         let chunk = Chunk {
             state: ChunkState::Preparing,
             kind,
@@ -321,6 +323,18 @@ impl Log {
             previous: run.previous,
             accepted_lsn: run.accepted_lsn,
         }
+    }
+
+    /// Indexes a frame whose pages and checksums are in place.
+    pub(crate) fn insert_fill(&self, key: crate::FillKey, fill: FillAt) {
+        let no = self.place_of(fill.at).0;
+        let chunk = FillChunk {
+            no,
+            first: self.position(no, 0),
+            life: self.chunk(no).life,
+            crcs: std::sync::Arc::clone(&self.chunk(no).crcs),
+        };
+        self.fills.insert(key, fill, chunk);
     }
 
     /// The header of a prepared chunk is durable.

@@ -100,6 +100,10 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     /// Hints that a client is about to read this range. If it is cached, other pages are evicted first.
     fn expect_read(&self, _bytes: Range<u64>) {}
 
+    /// Reports that a client read this range through [`crate::World::open_to_read`], so it counts towards
+    /// [`File::bound_memory`].
+    fn was_read_elsewhere(&self, _bytes: Range<u64>) {}
+
     /// Hints that this range is no longer needed, so new writes may displace it from the page cache.
     fn expect_no_read(&self, _bytes: Range<u64>) {}
 

@@ -90,6 +90,15 @@ pub trait World: Clone + Debug + 'static {
         mode: OpenMode,
     ) -> impl Future<Output = Result<Self::File, DiskError>>;
 
+    /// Opens a file that another shard of this process has open, for buffered reads only. Takes no lock.
+    fn open_to_read(&self, path: &Path) -> Result<Self::File, DiskError> {
+        Err(DiskError {
+            operation: "share",
+            path: path.to_owned(),
+            kind: DiskErrorKind::Io(libc::EOPNOTSUPP),
+        })
+    }
+
     /// Binds an address. Replaces a stale Unix socket file that has no listener.
     fn listen(&self, at: &Address) -> impl Future<Output = std::io::Result<Self::Listener>>;
 

@@ -184,6 +184,10 @@ impl World for LinuxWorld {
         LinuxFile::open(&self.shard, path, mode)
     }
 
+    fn open_to_read(&self, path: &Path) -> Result<LinuxFile, DiskError> {
+        LinuxFile::open_to_read(&self.shard, path)
+    }
+
     async fn listen(&self, at: &Address) -> io::Result<LinuxListener> {
         LinuxListener::bind(&self.shard, at).await
     }

@@ -4,3 +4,4 @@ pub(crate) mod copier;
 mod hot_frames;
 pub(crate) mod relocate;
 mod second_chance;
+pub(super) mod spill;

@@ -418,6 +418,8 @@ impl<W: World> Shared<W> {
             stranded: Cell::default(),
             prezero: RefCell::default(),
             filling: super::read::fills::Filling::new(),
+            siblings: Default::default(),
+            spills: Default::default(),
             spare_fill: Cell::default(),
             spares: RefCell::default(),
             open_fills: RefCell::new(None),

@@ -53,7 +53,7 @@ use super::chunk::{ChunkKind, FooterBuilder, Superblock, is_sound, sealed_page};
 use super::codec::{Put, Take, crc32c};
 use super::record::{PAGE, PAGE_U32, RECORD_PAGES_MAX, Record};
 use crate::cache::FillKey;
-use crate::index::fills::FillAt;
+use crate::index::fills::{FillAt, FillIndex};
 use crate::index::{Overlay, Position, VolumeIndex};
 use crate::log::{Chunk, ChunkNo, ChunkState, Dirty, Log, Run, Volume, Written};
 use crate::recover::{Outcome, Plan};
@@ -156,7 +156,7 @@ impl Log {
         let chunks = self.chunks.iter().map(|it| 48 + 4 * it.crcs.len());
         let volumes = self.volumes.values();
         let volumes = volumes.map(|it| 4096 + it.index.image_bytes() + 48 * it.dirty.len());
-        chunks.chain(volumes).sum::<usize>() + 32 * self.fills.len()
+        chunks.chain(volumes).sum::<usize>() + 32 * self.fills.with(FillIndex::len)
     }
 
     /// Encodes a checkpoint, or returns `None` while writes are in flight. Any later change to the log invalidates it.
@@ -189,14 +189,16 @@ impl Log {
             .for_each(|it| put_volume(&mut out, it));
         let is_kept =
             |fill: &FillAt| self.chunk(self.place_of(fill.at).0).state == ChunkState::Sealed;
-        let fills = || self.fills.iter().filter(|(_, fill)| is_kept(fill));
-        put_count(&mut out, fills().count());
-        for (key, fill) in fills() {
-            out.put(&key.object.0);
-            out.put_u32(key.frame);
-            out.put_u64(fill.at.0);
-            out.put_u32(fill.pages.into());
-        }
+        self.fills.with(|index| {
+            let fills = || index.iter().filter(|(_, fill)| is_kept(fill));
+            put_count(&mut out, fills().count());
+            for (key, fill) in fills() {
+                out.put(&key.object.0);
+                out.put_u32(key.frame);
+                out.put_u64(fill.at.0);
+                out.put_u32(fill.pages.into());
+            }
+        });
         Some(out)
     }
 
@@ -291,8 +293,7 @@ impl Log {
             let (object, frame) = (take.id()?, take.u32()?);
             let at = log.take_position(&mut take)?;
             let pages = take.u32()?.try_into().ok()?;
-            log.fills
-                .insert(FillKey { object, frame }, FillAt { at, pages });
+            log.insert_fill(FillKey { object, frame }, FillAt { at, pages });
         }
         let remembered = Checkpoint { log, outcome, next };
         take.0.is_empty().then_some(remembered)
@@ -319,7 +320,7 @@ impl Log {
                 ordinal: take.u64()?,
                 age: take.u64()?,
                 written: take.u32()?,
-                crcs: take_numbers(take)?,
+                crcs: take_numbers(take)?.into(),
                 ..Chunk::free()
             };
             if on_disk.get(&no) != Some(&chunk.life) {
@@ -556,7 +557,7 @@ mod tests {
             frame: 7,
         };
         let at = log.position(0, 5);
-        log.fills.insert(key, FillAt { at, pages: 2 });
+        log.insert_fill(key, FillAt { at, pages: 2 });
         log.begin_at(NOW + TICK);
         log
     }

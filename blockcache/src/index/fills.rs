@@ -40,16 +40,19 @@ impl FillKey {
         if self.frame & PART == 0 {
             return self.part(pages);
         }
-        let (own, whole) = (
-            self.pages(),
-            Self {
-                frame: (self.frame & !PART) >> LOW_BITS,
-                ..self
-            },
-        );
-        whole
+        let own = self.pages();
+        self.whole()
             .part(&(own.start + pages.start..own.start + pages.end))
             .filter(|_| own.start + pages.end <= own.end)
+    }
+
+    /// The key of the frame that this key names, or names a part of.
+    pub(crate) fn whole(self) -> Self {
+        let frame = match self.frame & PART {
+            0 => self.frame,
+            _ => (self.frame & !PART) >> LOW_BITS,
+        };
+        Self { frame, ..self }
     }
 
     /// The pages that a partial frame's key encodes.

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
+use std::sync::Arc;
 
 use super::usage::{HotPages, Usage};
 use crate::Id;
@@ -47,8 +48,8 @@ pub(crate) struct Chunk {
     /// Cuts that will read the chunk. They also prevent reuse, but last long, so eviction does not wait for them.
     pub(crate) cuts: u32,
 
-    /// The CRC of each data page, by page of the chunk.
-    pub(crate) crcs: Vec<u32>,
+    /// The CRC of each data page, by page of the chunk. Other shards share those of fills.
+    pub(crate) crcs: Arc<Vec<u32>>,
 }
 
 impl Chunk {
@@ -67,7 +68,7 @@ impl Chunk {
             pins: 0,
             cuts: 0,
 
-            crcs: Vec::new(),
+            crcs: Arc::default(),
         }
     }
 
@@ -78,13 +79,13 @@ impl Chunk {
 
     pub(crate) fn set_crcs(&mut self, first_page: u32, crcs: &[u32]) {
         let first = usize::try_from(first_page).expect("a page number fits");
-        if self.crcs.len() < first + crcs.len() {
+        let all = Arc::make_mut(&mut self.crcs);
+        if all.len() < first + crcs.len() {
             // Default `Vec` growth could reach nearly twice the chunk's page count.
-            self.crcs
-                .reserve_exact((first + crcs.len()).next_power_of_two() - self.crcs.len());
-            self.crcs.resize(first + crcs.len(), 0);
+            all.reserve_exact((first + crcs.len()).next_power_of_two() - all.len());
+            all.resize(first + crcs.len(), 0);
         }
-        self.crcs[first..first + crcs.len()].copy_from_slice(crcs);
+        all[first..first + crcs.len()].copy_from_slice(crcs);
     }
 }
 

@@ -292,7 +292,7 @@ impl Log {
         self.next_age += 1;
         self.chunks.change(chunk, |it| {
             (it.state, it.age, it.written) = (ChunkState::Open, age, 1);
-            it.crcs.clear();
+            it.crcs = Default::default();
         });
         self.open = Some(Open {
             chunk,

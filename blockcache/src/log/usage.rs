@@ -21,9 +21,22 @@ const HOT_READS: u16 = 2;
 pub(crate) struct Tenant(u16);
 
 impl Tenant {
+    /// Stands for all volumes that are cached whole. Their pages come before any fair share.
+    const PINNED: Self = Self(!READS_MAX);
+
     pub(crate) fn of(volume: Id) -> Self {
-        Self(u16::from_le_bytes([volume.0[0], volume.0[15]]) << READS_BITS)
+        let hash = u16::from_le_bytes([volume.0[0], volume.0[15]]) << READS_BITS;
+        Self(hash.min(Self::PINNED.0 - (1 << READS_BITS)))
     }
+}
+
+/// An event that changes a page's usage.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Access {
+    Read(Tenant),
+    /// The page is known to be hot, although it has not been read here yet.
+    Prefetch(Tenant),
+    Pin,
 }
 
 /// A page's tenant and its saturating read count.
@@ -44,9 +57,22 @@ impl Usage {
     }
 
     /// A hot page keeps its tenant, or a fork that scans a shared image would take over its siblings' working sets.
+    /// Reads do not renew a pin, which therefore decays once its volume stops renewing it.
     pub(crate) fn read_by(self, reader: Tenant) -> Self {
+        if self.is_hot() && self.tenant() == Tenant::PINNED {
+            return self;
+        }
         let tenant = if self.is_hot() { self.tenant() } else { reader };
         Self(tenant.0 | (self.reads() + 1).min(READS_MAX))
+    }
+
+    pub(crate) fn after(self, access: Access) -> Self {
+        match access {
+            Access::Read(reader) => self.read_by(reader),
+            Access::Prefetch(_) if self.is_hot() => self,
+            Access::Prefetch(tenant) => Self(tenant.0 | HOT_READS),
+            Access::Pin => Self(Tenant::PINNED.0 | READS_MAX),
+        }
     }
 
     /// Makes a page hot if it was read at all.
@@ -57,7 +83,11 @@ impl Usage {
 
 /// The number of hot pages of each tenant.
 #[derive(Debug, Default)]
-pub(crate) struct HotPages(BTreeMap<Tenant, u64>);
+pub(crate) struct HotPages {
+    counts: BTreeMap<Tenant, u64>,
+    /// The last budget of [`Self::fair_share`], all of which pinned pages may use.
+    budget: u64,
+}
 
 /// The conditions under which one chunk's pages are reinserted.
 #[derive(Clone, Copy, Debug)]
@@ -72,17 +102,19 @@ impl HotPages {
     pub(crate) fn replace(&mut self, page: &mut Usage, new: Usage) {
         let old = std::mem::replace(page, new);
         if old != new && old.is_hot() {
-            *self.0.entry(old.tenant()).or_default() -= 1;
+            *self.counts.entry(old.tenant()).or_default() -= 1;
         }
         if old != new && new.is_hot() {
-            *self.0.entry(new.tenant()).or_default() += 1;
+            *self.counts.entry(new.tenant()).or_default() += 1;
         }
     }
 
-    /// The most pages that a tenant may keep so that all fit into `budget`.
+    /// The most pages that a tenant may keep so that all fit into `budget`, beside the pinned pages.
     pub(crate) fn fair_share(&mut self, mut budget: u64) -> u64 {
-        self.0.retain(|_, pages| *pages > 0);
-        let mut counts = Vec::from_iter(self.0.values().copied());
+        self.budget = budget;
+        self.counts.retain(|_, pages| *pages > 0);
+        budget = budget.saturating_sub(self.counts.get(&Tenant::PINNED).map_or(0, |it| *it));
+        let mut counts = Vec::from_iter(self.counts.range(..Tenant::PINNED).map(|(_, it)| *it));
         counts.sort_unstable();
         for (left, pages) in (1..=counts.len() as u64).rev().zip(counts) {
             if pages > budget / left {
@@ -102,8 +134,12 @@ impl HotPages {
         if !page.is_hot() {
             return None;
         }
+        let share = match page.tenant() {
+            Tenant::PINNED => self.budget,
+            _ => share,
+        };
         match self
-            .0
+            .counts
             .get(&page.tenant())
             .map_or(0, |pages| pages.saturating_sub(share))
         {
@@ -143,6 +179,27 @@ mod tests {
             [quiet, scan, greedy].map(|it| hot.reinsert(it, rule)),
             [Some(quiet), None, None]
         );
+    }
+
+    #[test]
+    fn pinned_pages_come_before_fair_shares_until_the_pin_decays() {
+        let mut hot = HotPages::default();
+        let pinned = Usage::default().after(Access::Pin);
+        (0..900).for_each(|_| hot.replace(&mut Usage::default(), pinned));
+        let greedy = read(&mut hot, 1, 500, 9);
+        let rule = Reinsertion {
+            share: hot.fair_share(1000),
+            decays: true,
+        };
+        assert_eq!((rule.share, hot.reinsert(greedy, rule)), (100, None));
+        let pass = |page: Usage| {
+            hot.reinsert(page, rule)
+                .expect("kept")
+                .read_by(greedy.tenant())
+        };
+        assert_eq!(pass(pinned).tenant(), Tenant::PINNED);
+        assert_eq!(pass(pass(pinned)).tenant(), greedy.tenant());
+        assert_ne!(Tenant::of(Id([255; 16])), Tenant::PINNED);
     }
 
     #[test]

@@ -63,7 +63,7 @@ fn index(log: &mut Log, no: ChunkNo, batches: &[Batch]) {
             let at = log.position(no, page);
             if let Record::Fill { key, crcs } = record {
                 let pages = u16::try_from(crcs.len()).expect("bounded by the parser");
-                log.fills.insert(*key, FillAt { at, pages });
+                log.insert_fill(*key, FillAt { at, pages });
             } else if let Some((stamp, what)) = written(record, at)
                 && let Some(volume) = log.volumes.get_mut(&stamp.volume)
                 && volume.state.counts(batch.lsn, stamp.seq)

@@ -101,6 +101,8 @@ enum Device {
     Direct(Rc<OwnedFd>),
     /// The filesystem rejects `O_DIRECT`.
     DropCached,
+    /// Never: another shard writes the file, and direct I/O could block it. That shard also tracks the page cache.
+    Shared,
 }
 
 impl Device {
@@ -130,7 +132,7 @@ impl LinuxFile {
         let device = Device::of(&fd);
         let locked = match &device {
             Device::Direct(direct) => direct,
-            Device::DropCached => &fd,
+            Device::DropCached | Device::Shared => &fd,
         };
         rustix::fs::flock(locked, FlockOperation::NonBlockingLockExclusive).map_err(|errno| {
             let mut error = disk_error("lock", path, errno);
@@ -139,9 +141,19 @@ impl LinuxFile {
             }
             error
         })?;
+        Self::of(shard, path, fd, device)
+    }
+
+    pub(crate) fn open_to_read(shard: &Rc<Shard>, path: &Path) -> Result<Self, DiskError> {
+        let fd = rustix::fs::open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
+        let fd = fd.map_err(|errno| disk_error("open", path, errno))?;
+        Self::of(shard, path, fd, Device::Shared)
+    }
+
+    fn of(shard: &Rc<Shard>, path: &Path, fd: OwnedFd, device: Device) -> Result<Self, DiskError> {
         // Disables read-ahead, which direct writes rely on (see the module doc).
         rustix::fs::fadvise(&fd, 0, None, rustix::fs::Advice::Random)
-            .map_err(failed("advise on"))?;
+            .map_err(|errno| disk_error("advise on", path, errno))?;
         let open = Open {
             path: path.to_path_buf(),
             short_writes_wait: is_recent_ext4(&fd),
@@ -218,6 +230,9 @@ impl LinuxFile {
 
     /// Records that `bytes` are in the page cache, and starts eviction if needed.
     fn used(&self, bytes: Range<u64>) {
+        if let Device::Shared = self.open.device {
+            return;
+        }
         let mut resident = self.open.resident.borrow_mut();
         resident.used(bytes);
         if resident.is_over() || resident.owes() {
@@ -472,7 +487,8 @@ impl File for LinuxFile {
 
     fn read_now(&self, at: u64, into: &mut [u8]) -> bool {
         // A `NOWAIT` miss is not free: the kernel starts the read and submits it to the device unbatched.
-        if !self.open.resident.borrow().has(span(at, into)) {
+        let is_tracked = !matches!(self.open.device, Device::Shared);
+        if is_tracked && !self.open.resident.borrow().has(span(at, into)) {
             return false;
         }
         let mut filled = 0;
@@ -575,6 +591,11 @@ impl File for LinuxFile {
         self.open.resident.borrow_mut().wanted(bytes);
     }
 
+    fn was_read_elsewhere(&self, bytes: Range<u64>) {
+        self.expect_read(bytes.clone());
+        self.used(bytes);
+    }
+
     fn expect_no_read(&self, bytes: Range<u64>) {
         self.open.resident.borrow_mut().spent(bytes);
     }
@@ -617,7 +638,7 @@ impl File for LinuxFile {
     async fn read_device_at(&self, at: u64, buf: Buf) -> (Buf, Result<(), DiskError>) {
         match &self.open.device {
             Device::Direct(fd) => self.read_by_ring((fd, PLAIN), at, buf).await,
-            Device::DropCached => {
+            Device::DropCached | Device::Shared => {
                 let advice = rustix::fs::Advice::DontNeed;
                 let len = std::num::NonZeroU64::new(bytes(buf.len()));
                 if let Err(errno) = rustix::fs::fadvise(&self.open.fd, at, len, advice) {

@@ -84,11 +84,20 @@ impl SimFile {
     }
 
     fn open_now(world: &SimWorld, path: &Path, mode: OpenMode) -> Result<Self, DiskError> {
-        let failed = |kind| DiskError {
-            operation: "open",
-            path: path.to_owned(),
-            kind,
-        };
+        let file = Self::open_unlocked(world, path, mode)?;
+        let opening = &file.opening;
+        if opening.state.borrow().lock.is_some() {
+            return Err(open_error(path, DiskErrorKind::Busy));
+        }
+        opening.state.borrow_mut().lock = Some((opening.lock, world.pid().0));
+        Ok(file)
+    }
+
+    pub(super) fn open_to_read(world: &SimWorld, path: &Path) -> Result<Self, DiskError> {
+        Self::open_unlocked(world, path, OpenMode::Existing)
+    }
+
+    fn open_unlocked(world: &SimWorld, path: &Path, mode: OpenMode) -> Result<Self, DiskError> {
         let (state, lock) = world.sim.with_host(world.host(), |host| {
             let disk = &mut host.disk;
             if mode == OpenMode::Create {
@@ -98,11 +107,7 @@ impl SimFile {
             let state = disk.files.get(path).map(Rc::clone);
             (state, disk.openings)
         });
-        let state = state.ok_or_else(|| failed(DiskErrorKind::NotFound))?;
-        if state.borrow().lock.is_some() {
-            return Err(failed(DiskErrorKind::Busy));
-        }
-        state.borrow_mut().lock = Some((lock, world.pid().0));
+        let state = state.ok_or_else(|| open_error(path, DiskErrorKind::NotFound))?;
         let opening = Opening {
             world: world.clone(),
             path: path.to_owned(),
@@ -127,6 +132,14 @@ impl SimFile {
 
     fn disk_spread(&self) -> Spread {
         self.opening.world.sim.shared.config.delays.disk
+    }
+}
+
+fn open_error(path: &Path, kind: DiskErrorKind) -> DiskError {
+    DiskError {
+        operation: "open",
+        path: path.to_owned(),
+        kind,
     }
 }
 

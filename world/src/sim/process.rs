@@ -220,6 +220,10 @@ impl World for SimWorld {
         SimFile::open(self.clone(), path.to_owned(), mode)
     }
 
+    fn open_to_read(&self, path: &Path) -> Result<SimFile, DiskError> {
+        SimFile::open_to_read(self, path)
+    }
+
     fn listen(&self, at: &Address) -> impl Future<Output = io::Result<SimListener>> {
         SimListener::bind(self.clone(), at.clone())
     }

@@ -94,8 +94,10 @@ pub(crate) async fn copier<W: World>(shared: Rc<Shared<W>>) {
         }
         let mut found = Vec::new();
         if now >= search_at {
+            shared.apply_reports();
             search_at = now + lead / SEARCHES_PER_LEAD;
-            found = due(&shared.log.borrow(), shared.unused_chunks()..lead);
+            let distances = shared.unused_chunks()..lead;
+            found = due(&shared.log.borrow(), distances, shared.spills_any());
             found.retain(|(_, no, _)| shared.log.borrow().chunk(*no).age < last.1);
         }
         if found.is_empty() {
@@ -125,7 +127,8 @@ pub(crate) async fn copier<W: World>(shared: Rc<Shared<W>>) {
 }
 
 /// The chunks that have been read and are next in the eviction order, each with the allocations left until its eviction.
-fn due(log: &Log, distances: std::ops::Range<u64>) -> Vec<(u64, ChunkNo, Id)> {
+/// With `spills`, unread write chunks count too.
+fn due(log: &Log, distances: std::ops::Range<u64>, spills: bool) -> Vec<(u64, ChunkNo, Id)> {
     let writes = log
         .chunks
         .writes_from(0)
@@ -141,7 +144,9 @@ fn due(log: &Log, distances: std::ops::Range<u64>) -> Vec<(u64, ChunkNo, Id)> {
     });
     distances
         .zip(by_age)
-        .filter(|(_, (_, it))| it.awaits_copier())
+        .filter(|(_, (_, it))| {
+            it.awaits_copier() || spills && it.kind == ChunkKind::Writes && !it.is_examined
+        })
         .map(|(distance, (no, it))| (distance, no, it.life))
         .collect()
 }

@@ -80,7 +80,8 @@ impl<W: World> Shared<W> {
         usages: Vec<Vec<Usage>>,
     ) {
         let mut patience = std::time::Duration::from_secs(1);
-        self.fill_all(frames, Way::Copy, &mut patience, || self.awaits_publish())
+        let gives_up = || self.awaits_publish();
+        self.fill_in(None, frames, Way::Copy, (&mut patience, gives_up))
             .await;
         let mut log = self.log.borrow_mut();
         for ((key, _), usage) in frames.iter().zip(usages) {

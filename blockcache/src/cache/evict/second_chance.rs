@@ -40,21 +40,17 @@ impl Stretch {
 
 impl<W: World> Shared<W> {
     pub(super) async fn copy_writes(self: &Rc<Self>, source: Source, batches: Vec<Batch>) {
-        let (written, step_pages) = {
-            let log = self.log.borrow();
-            let step_pages = STEP_PAGES_MAX.min(log.chunk_pages / 4).into();
-            let all = written(&log, source.no, &batches, step_pages);
-            (
-                if is_roomy(&log, self.unused_chunks()) {
-                    all
-                } else {
-                    hot(&log, source, &all)
-                },
-                step_pages,
-            )
-        };
+        let step_pages = STEP_PAGES_MAX.min(self.log.borrow().chunk_pages / 4).into();
+        let all = written(&self.log.borrow(), source.no, &batches, step_pages);
         drop(batches);
-        let mut rest = &written[..];
+        let kept = {
+            let log = self.log.borrow();
+            match log.chunk(source.no).awaits_copier() && is_roomy(&log, self.unused_chunks()) {
+                true => all.clone(),
+                false => hot(&log, source, &all),
+            }
+        };
+        let mut rest = &kept[..];
         while let Some(first) = rest.first() {
             let step;
             let len = rest.partition_point(|it| it.end() <= first.at.0 + step_pages);
@@ -62,6 +58,10 @@ impl<W: World> Shared<W> {
             if !self.copy_step(source, step).await {
                 return;
             }
+        }
+        if self.spills_any() && source.is_here(&self.log.borrow()) {
+            let left = live(&self.log.borrow(), &all).into_iter();
+            self.announce_spills(left.map(|it| (it.volume, it.pages)));
         }
     }
 

@@ -12,10 +12,12 @@ use world::{File, World};
 
 use super::pages::{PIECE_BYTES, WAITING_RUNS_MAX};
 use crate::cache::shared::Pins;
+use crate::cache::siblings::Sibling;
 use crate::cache::{Cache, FillKey};
 use crate::format::record::PAGE;
 use crate::index::Position;
-use crate::log::ChunkNo;
+use crate::index::directory::Located;
+use crate::log::usage::Access;
 use crate::{CacheError, PAGE_BYTES};
 
 /// Largest gap that is cheaper to read through than to skip with a second read.
@@ -32,31 +34,50 @@ pub struct FillRead {
 }
 
 /// A read that needs disk I/O.
-struct Waiting<W: World> {
+struct Waiting<'a, W: World> {
     number: usize,
-    found: Found,
+    found: Found<'a, W>,
     to: Range<usize>,
-    _pins: Pins<W>,
+    _pins: Option<Pins<W>>,
 }
 
-#[derive(Clone, Copy)]
-struct Found {
-    /// The key of the whole or partial frame.
-    key: FillKey,
-    chunk: ChunkNo,
-    at: Position,
-    end: Position,
+struct Found<'a, W: World> {
+    /// `None` for this shard's log.
+    owner: Option<&'a Sibling<W>>,
+    place: Located,
+}
+
+impl<W: World> Found<'_, W> {
+    /// Orders reads by log and position.
+    fn order(&self) -> (Option<usize>, Position) {
+        (self.owner.map(|it| it.number), self.place.at)
+    }
+
+    /// Verifies pages that have been read. A sibling's chunk is not pinned, so it may have been reused.
+    fn check(&self, pages: &[u8]) -> Result<(), CacheError> {
+        let is_current = |owner: &Sibling<W>| owner.directory.is_current(&self.place);
+        if self.place.has_checksums_of(pages) && self.owner.is_none_or(is_current) {
+            return Ok(());
+        }
+        Err(CacheError::Damaged {
+            at: self.place.at.0 * PAGE_BYTES,
+            what: "page checksum mismatch",
+        })
+    }
 }
 
 impl<W: World> Cache<W> {
     /// Whether the index has this frame. Does not verify the data.
     pub fn keeps(&self, key: FillKey) -> bool {
-        self.shared.log.borrow().fills.get(key).is_some()
+        self.shared.search(key, |_, it| it.get(key)).is_some()
     }
 
     /// Like [`Self::keeps`], for some pages of a frame.
     pub fn keeps_part(&self, key: FillKey, pages: &Range<u32>) -> bool {
-        self.shared.log.borrow().fills.find(key, pages).is_some()
+        let found = self
+            .shared
+            .search(key, |_, it| it.with(|index| index.find(key, pages)));
+        found.is_some()
     }
 
     /// Marks a frame as recently read, for callers that use an in-memory copy.
@@ -67,15 +88,34 @@ impl<W: World> Cache<W> {
     /// Counts a read of these pages that was served from memory before the frame was cached.
     pub fn note_read(&self, key: FillKey, pages: &Range<u32>) {
         if let Some(found) = self.find(key, pages) {
-            self.count(found);
+            self.count(&found, Access::Read(self.tenant));
         }
     }
 
-    fn count(&self, Found { at, end, .. }: Found) {
-        self.shared
-            .log
-            .borrow_mut()
-            .update_usage(at, end.0 - at.0, |_, page| page.read_by(self.tenant));
+    /// Treats cached pages as hot although nobody has read them here, so that a scan does not evict them.
+    pub fn mark_hot(&self, key: FillKey, pages: &Range<u32>) {
+        if let Some(found) = self.locate(key, pages) {
+            self.count(&found, Access::Prefetch(self.tenant));
+        }
+    }
+
+    /// Keeps cached pages ahead of all other volumes' hot pages, for at least ten minutes.
+    pub fn pin(&self, key: FillKey, pages: &Range<u32>) {
+        if let Some(found) = self.locate(key, pages) {
+            self.count(&found, Access::Pin);
+        }
+    }
+
+    fn count(&self, Found { owner, place }: &Found<'_, W>, access: Access) {
+        match owner {
+            Some(owner) => owner.directory.report(place.report(access)),
+            None => {
+                let mut log = self.shared.log.borrow_mut();
+                log.update_usage(place.at, place.end.0 - place.at.0, |_, page| {
+                    page.after(access)
+                });
+            }
+        }
     }
 
     /// Copies `pages` (relative to the frame) into `out`. Returns false if the frame is missing or damaged.
@@ -83,17 +123,16 @@ impl<W: World> Cache<W> {
         let Some(found) = self.find(key, &pages) else {
             return false;
         };
-        self.count(found);
-        let _pins = Pins::of(&self.shared, found.chunk);
-        let read = self.shared.read_log(found.at, out).await;
-        read.inspect_err(|error| self.lose(found, error)).is_ok()
+        self.count(&found, Access::Read(self.tenant));
+        let _pins = self.pins(&found);
+        self.read_found(&found, out).await
     }
 
     /// Like [`Self::filled`], but succeeds only if the pages are in memory.
     pub fn filled_now(&self, key: FillKey, pages: &Range<u32>, out: &mut [u8]) -> bool {
         self.find(key, pages)
-            .filter(|found| self.shared.read_now(found.at, out))
-            .map(|found| self.count(found))
+            .filter(|found| self.read_now(found, out))
+            .map(|found| self.count(&found, Access::Read(self.tenant)))
             .is_some()
     }
 
@@ -103,30 +142,27 @@ impl<W: World> Cache<W> {
         reads: impl Iterator<Item = FillRead>,
         out: &mut [u8],
     ) -> Vec<usize> {
-        let (shared, mut steps) = (&self.shared, Steps::of(out.len()));
+        let mut steps = Steps::of(out.len());
         let (mut lacking, mut waiting) = (Vec::new(), SmallVec::<[_; 1]>::new());
         for (number, FillRead { key, pages, to }) in reads.enumerate() {
             let to = to..to + pages.len() * PAGE;
-            steps.before(&shared.world, to.len()).await;
-            match self.find(key, &pages).inspect(|found| self.count(*found)) {
+            steps.before(&self.shared.world, to.len()).await;
+            let found = self.find(key, &pages);
+            match found.inspect(|found| self.count(found, Access::Read(self.tenant))) {
                 None => lacking.push(number),
-                Some(found) if shared.read_now(found.at, &mut out[to.clone()]) => {}
+                Some(found) if self.read_now(&found, &mut out[to.clone()]) => {}
                 Some(found) => waiting.push(Waiting {
                     number,
+                    _pins: self.pins(&found),
                     found,
                     to,
-                    _pins: Pins::of(shared, found.chunk),
                 }),
             }
         }
         match &mut waiting[..] {
             [] => {}
             [one] => {
-                if let Err(error) = shared
-                    .read_log(one.found.at, &mut out[one.to.clone()])
-                    .await
-                {
-                    self.lose(one.found, &error);
+                if !self.read_found(&one.found, &mut out[one.to.clone()]).await {
                     lacking.push(one.number);
                 }
             }
@@ -136,28 +172,55 @@ impl<W: World> Cache<W> {
         lacking
     }
 
+    fn read_now(&self, found: &Found<'_, W>, out: &mut [u8]) -> bool {
+        let at = found.place.at.0 * PAGE_BYTES;
+        self.file_of(found).read_now(at, out) && found.check(out).is_ok()
+    }
+
+    /// Returns false, and forgets the frame, if it cannot be read.
+    async fn read_found(&self, found: &Found<'_, W>, out: &mut [u8]) -> bool {
+        let read = match found.owner {
+            None => self.shared.read_log(found.place.at, out).await,
+            Some(_) => Box::pin(self.read_sibling(found, out)).await,
+        };
+        read.inspect_err(|error| self.lose(found, error)).is_ok()
+    }
+
+    async fn read_sibling(&self, found: &Found<'_, W>, out: &mut [u8]) -> Result<(), CacheError> {
+        let starts = (found.place.at.0 * PAGE_BYTES..).step_by(PIECE_BYTES);
+        for (at, into) in starts.zip(out.chunks_mut(PIECE_BYTES)) {
+            let (buf, reader) = self.shared.spares.borrow_mut().take(into.len());
+            let (buf, read) = self.file_of(found).read_at(at, buf).await;
+            read?;
+            into.copy_from_slice(&buf);
+            self.shared.spares.borrow_mut().give_back(buf, reader);
+        }
+        found.check(out)
+    }
+
     async fn read_stretches(
         &self,
-        waiting: &mut [Waiting<W>],
+        waiting: &mut [Waiting<'_, W>],
         out: &mut [u8],
         lacking: &mut Vec<usize>,
     ) {
         let shared = &self.shared;
-        waiting.sort_unstable_by_key(|it| it.found.at);
+        waiting.sort_unstable_by_key(|it| it.found.order());
         let reads = stream::iter(stretches(waiting)).map(|(at, len, near)| async move {
             let (buf, reader) = shared.spares.borrow_mut().take(len);
-            let (buf, read) = shared.file.read_at(at.0 * PAGE_BYTES, buf).await;
+            let file = self.file_of(&near[0].found);
+            let (buf, read) = file.read_at(at.0 * PAGE_BYTES, buf).await;
             (at, near, buf, reader, read)
         });
         let mut reads = reads.buffer_unordered(WAITING_RUNS_MAX);
         while let Some((at, near, buf, reader, read)) = reads.next().await {
             for it in near {
-                let bytes = &buf[len(at, it.found.at)..][..it.to.len()];
+                let bytes = &buf[len(at, it.found.place.at)..][..it.to.len()];
                 let read = read.clone().map_err(CacheError::from);
-                match read.and_then(|()| shared.check_pages(it.found.at, bytes)) {
+                match read.and_then(|()| it.found.check(bytes)) {
                     Ok(()) => out[it.to.clone()].copy_from_slice(bytes),
                     Err(error) => {
-                        self.lose(it.found, &error);
+                        self.lose(&it.found, &error);
                         lacking.push(it.number);
                     }
                 }
@@ -166,47 +229,57 @@ impl<W: World> Cache<W> {
         }
     }
 
-    /// Locates the pages and records the upcoming read.
-    fn find(&self, key: FillKey, pages: &Range<u32>) -> Option<Found> {
-        let mut log = self.shared.log.borrow_mut();
-        log.flush_predictor.read();
-        let (key, at) = log.fills.find(key, pages)?;
-        let chunk = log.place_of(at).0;
-        let count = pages.len() as u64;
-        self.shared.expect_read(at, count);
-        Some(Found {
-            key,
-            chunk,
-            at,
-            end: Position(at.0 + count),
+    fn locate(&self, key: FillKey, pages: &Range<u32>) -> Option<Found<'_, W>> {
+        self.shared.search(key, |owner, directory| {
+            let place = directory.locate(key, pages)?;
+            Some(Found { owner, place })
         })
     }
 
-    fn lose(&self, found: Found, error: &CacheError) {
-        let fills = &mut self.shared.log.borrow_mut().fills;
+    /// Locates the pages and records the upcoming read.
+    fn find(&self, key: FillKey, pages: &Range<u32>) -> Option<Found<'_, W>> {
+        self.shared.log.borrow_mut().flush_predictor.read();
+        let found = self.locate(key, pages)?;
+        if found.owner.is_none() {
+            self.shared.expect_read(found.place.at, pages.len() as u64);
+        }
+        Some(found)
+    }
+
+    fn pins(&self, found: &Found<'_, W>) -> Option<Pins<W>> {
+        let is_own = found.owner.is_none();
+        is_own.then(|| Pins::of(&self.shared, found.place.chunk.no))
+    }
+
+    fn file_of<'a>(&'a self, found: &Found<'a, W>) -> &'a W::File {
+        found.owner.map_or(&self.shared.file, |it| &it.file)
+    }
+
+    fn lose(&self, found: &Found<'_, W>, error: &CacheError) {
+        let log = self.shared.log.borrow();
+        let directory = found.owner.map_or(&log.fills, |it| &it.directory);
         // Warn once per frame, not per fragment.
-        if fills.get(found.key).is_some() {
+        if directory.discard(&found.place) {
             tracing::warn!(%error, "dropping a damaged frame from the cache; it is fetched again");
-            fills.remove(found.key, found.at);
         }
     }
 }
 
-/// Coalesces reads sorted by position. Yields the start, the byte length and the reads covered.
-fn stretches<W: World>(
-    mut rest: &[Waiting<W>],
-) -> impl Iterator<Item = (Position, usize, &[Waiting<W>])> {
+/// Coalesces sorted reads. Yields the start, the byte length and the reads covered.
+fn stretches<'a, 'b, W: World>(
+    mut rest: &'a [Waiting<'b, W>],
+) -> impl Iterator<Item = (Position, usize, &'a [Waiting<'b, W>])> {
     std::iter::from_fn(move || {
-        let first = rest.first()?.found;
-        let (mut end, mut count) = (first.end, 1);
+        let first = &rest.first()?.found;
+        let (at, mut end, mut count) = (first.place.at, first.place.end, 1);
         while let Some(Waiting { found, .. }) = rest.get(count)
-            && found.chunk == first.chunk
-            && found.at.0 <= end.0 + GAP_PAGES_MAX
-            && len(first.at, found.end) <= PIECE_BYTES
+            && (found.order().0, found.place.chunk.no) == (first.order().0, first.place.chunk.no)
+            && found.place.at.0 <= end.0 + GAP_PAGES_MAX
+            && len(at, found.place.end) <= PIECE_BYTES
         {
-            (end, count) = (end.max(found.end), count + 1);
+            (end, count) = (end.max(found.place.end), count + 1);
         }
-        Some((first.at, len(first.at, end), rest.split_off(..count)?))
+        Some((at, len(at, end), rest.split_off(..count)?))
     })
 }
 

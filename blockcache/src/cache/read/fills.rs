@@ -4,6 +4,7 @@
 //! Fills have their own chunks and are written directly to the file, one batch per write. A partial frame is cached
 //! under a frame number that encodes its page range ([`FillKey::part`]). [`super::fill_reads`] is the read path.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use world::{Buf, File, Loan, World};
 
 use crate::PAGE_BYTES;
 use crate::cache::shared::Pins;
+use crate::cache::siblings::Sibling;
 use crate::cache::{Cache, FillKey, Shared};
 use crate::format::chunk::{ChunkKind, FooterBuilder, footer_cost};
 use crate::format::codec::page_crc;
@@ -36,6 +38,8 @@ pub(crate) enum Way {
     Short,
     /// Up to one huge page, bypassing the page cache if large enough.
     Long,
+    /// Like `Long`, for pages that leave this shard's log. They go to other shards, because its writes evict fills too.
+    Spill,
     /// Like `Short`, for the copier. The frames replace their cached versions.
     Copy,
 }
@@ -45,7 +49,7 @@ impl Way {
     fn bytes_max(self) -> usize {
         match self {
             Self::Short | Self::Copy => 128 << 10,
-            Self::Long => (2 << 20) - PAGE,
+            Self::Long | Self::Spill => (2 << 20) - PAGE,
         }
     }
 }
@@ -69,7 +73,7 @@ impl Filling {
     async fn turn(&self, way: Way) -> [Option<SemaphorePermit<'_>>; 2] {
         let (passed, turns) = match way {
             Way::Short | Way::Copy => (None, 1),
-            Way::Long => (self.gate.acquire().await.ok(), SHORT_WRITES_MAX),
+            Way::Long | Way::Spill => (self.gate.acquire().await.ok(), SHORT_WRITES_MAX),
         };
         [self.turns.acquire_many(turns).await.ok(), passed]
     }
@@ -91,9 +95,9 @@ impl Log {
 impl<W: World> Cache<W> {
     /// Caches a decoded frame (a multiple of 4 KiB, at most 1 MiB). Drops it if no chunk is available.
     pub async fn fill(&self, key: FillKey, data: &Bytes) {
-        self.shared
-            .fill_some(&[(key, data.clone())], Way::Short)
-            .await;
+        let (shared, frames) = (&self.shared, [(key, data.clone())]);
+        let home = shared.sibling(shared.home_of(key, Way::Short));
+        shared.fill_step(home, &frames, Way::Short).await;
     }
 
     /// Like [`Cache::fill`] for each frame, but waits for space until `patience` is used up or `gives_up` returns true.
@@ -119,39 +123,83 @@ impl<W: World> Cache<W> {
             .fill_all(frames, Way::Long, &mut patience, gives_up)
             .await;
     }
+
+    /// Like [`Cache::fill_together`], for the pages of [`Cache::next_spill`].
+    pub async fn fill_spilled(&self, frames: &[(FillKey, Bytes)], mut patience: Duration) {
+        self.shared
+            .fill_all(frames, Way::Spill, &mut patience, || false)
+            .await;
+    }
 }
 
 impl<W: World> Shared<W> {
-    pub(crate) async fn fill_all(
+    /// Caches each frame in its home shard.
+    async fn fill_all(
         self: &Rc<Self>,
-        mut frames: &[(FillKey, Bytes)],
+        frames: &[(FillKey, Bytes)],
         way: Way,
         patience: &mut Duration,
         gives_up: impl Fn() -> bool,
     ) {
-        while !frames.is_empty() {
+        let mut by_home: BTreeMap<usize, Vec<_>> = BTreeMap::new();
+        for frame in frames {
+            let home = self.home_of(frame.0, way);
+            by_home.entry(home).or_default().push(frame.clone());
+        }
+        for (home, frames) in by_home {
+            let wait = (&mut *patience, &gives_up);
+            self.fill_in(self.sibling(home), &frames, way, wait).await;
+        }
+    }
+
+    /// Caches frames in a sibling's log, or else in this one. Waits for space until the patience is used up or the
+    /// function returns true. Returns the number of frames consumed.
+    pub(in crate::cache) async fn fill_in(
+        self: &Rc<Self>,
+        home: Option<&Sibling<W>>,
+        frames: &[(FillKey, Bytes)],
+        way: Way,
+        (patience, gives_up): (&mut Duration, impl Fn() -> bool),
+    ) -> usize {
+        let mut done = 0;
+        while done < frames.len() {
             // Page cache writes never yield, so a series of them would block clients for milliseconds.
             self.world.yield_now().await;
-            match self.fill_some(frames, way).await {
-                0 if patience.is_zero() || gives_up() => return,
+            match self.fill_step(home, &frames[done..], way).await {
+                0 if patience.is_zero() || gives_up() => break,
                 0 => {
                     *patience = patience.saturating_sub(ROOM_PAUSE);
                     self.world.sleep(ROOM_PAUSE).await;
                 }
-                done => {
-                    let pages = frames[..done]
-                        .iter()
-                        .map(|(_, data)| (data.len() / PAGE) as u64)
-                        .sum();
+                count => {
+                    let written = frames[done..done + count].iter();
+                    let pages = written.map(|(_, data)| (data.len() / PAGE) as u64).sum();
                     if way != Way::Copy
+                        && home.is_none()
                         && let Some(until) = self.paced_until(None, pages)
                     {
                         self.world.sleep_until(until).await;
                     }
-                    frames = &frames[done..];
+                    done += count;
                 }
             }
         }
+        done
+    }
+
+    /// Like [`Self::fill_some`], in the home's log unless that has stopped.
+    async fn fill_step(
+        self: &Rc<Self>,
+        home: Option<&Sibling<W>>,
+        frames: &[(FillKey, Bytes)],
+        way: Way,
+    ) -> usize {
+        if let Some(home) = home
+            && let Some(count) = Box::pin(home.fill(frames, way)).await
+        {
+            return count;
+        }
+        self.fill_some(frames, way).await
     }
 
     /// Writes as many leading frames as fit in one chunk and buffer. Returns the number consumed, which is zero only if
@@ -197,7 +245,7 @@ impl<W: World> Shared<W> {
         let spare = self.spare_fill.take();
         self.spare_fill
             .set(std::cmp::max_by_key(spare, buf, Buf::capacity));
-        let mut log = self.log.borrow_mut();
+        let log = self.log.borrow();
         if log.contention.has_neighbours() {
             self.file.write_behind(at..at + end as u64);
         }
@@ -210,7 +258,7 @@ impl<W: World> Shared<W> {
                 if let Some(old) = log.fills.get(*key).filter(|_| replaces) {
                     log.fills.remove(*key, old.at);
                 }
-                log.fills.insert(*key, FillAt { at, pages });
+                log.insert_fill(*key, FillAt { at, pages });
             }
         }
         loans.len()
@@ -219,7 +267,7 @@ impl<W: World> Shared<W> {
     fn wants(&self, (key, data): &(FillKey, Bytes)) -> bool {
         let pages = (data.len() / PAGE) as u64;
         let is_frame = data.len().is_multiple_of(PAGE) && (1..=RECORD_PAGES_MAX).contains(&pages);
-        is_frame && !self.is_over() && self.log.borrow().fills.get(*key).is_none()
+        is_frame && !self.is_over() && self.search(*key, |_, it| it.get(*key)).is_none()
     }
 
     fn fill_buffer(&self, len: usize) -> Buf {
