@@ -147,7 +147,10 @@ impl Api {
             .route("/api/exports/{name}/detach", once(post(placement::detach)))
             .route("/api/exports/{name}/confirm", post(placement::confirm))
             .route("/api/exports/{name}/guest", post(placement::admit_guest))
-            .route("/api/exports/{name}/cache", get(placement::cached))
+            .route(
+                "/api/exports/{name}/cache",
+                get(placement::cached).put(placement::set_cache),
+            )
             .route("/api/exports/{name}/space", get(placement::space))
             .route("/api/exports/{name}/root", get(placement::root))
             .route("/api/exports/{name}/fence", post(placement::fence))

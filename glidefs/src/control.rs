@@ -20,16 +20,16 @@ pub use error::{ControlError, ControlErrorKind};
 pub(crate) use error::{Envelope, RequestError, Responder};
 pub(crate) use glidefs_client::types::Reason;
 pub use glidefs_client::types::{
-    AcceptLossDocument, CachedDocument, CollectedDocument, ConfirmDocument, DamageDocument,
-    DataKeyDocument, DeleteQuery, DiffDocument, DiffQuery, DurabilityDocument, DurabilityLevel,
-    DurabilityMode, DurabilityStatus, EndGroupQuery, ExportDocument, FenceDocument, ForkDocument,
-    ForkGroupDocument, ForkWait, ForkedDocument, FormGroupDocument, FormatsDocument, GcDocument,
-    GroupDocument, GroupNameDocument, GroupSnapshotDocument, GuestDocument, HolderDocument,
-    IoDocument, LimitsDocument, MakeForkDocument, OperationDocument, OperationState,
-    PrepareDocument, PromoteDocument, PruneQuery, PutDocument, RegroupDocument, RegroupedDocument,
-    RenewDataDocument, RestoreDocument, RootDocument, SalvageDocument, SalvageKind, SalvageRange,
-    SalvageRanges, ServerDocument, SetDurability, SetDurabilityDocument, SnapshotDocument,
-    SpaceDocument, TakeSnapshotDocument, WarmDocument, WarmState, WarmUpDocument,
+    AcceptLossDocument, CacheSetting, CachedDocument, CollectedDocument, ConfirmDocument,
+    DamageDocument, DataKeyDocument, DeleteQuery, DiffDocument, DiffQuery, DurabilityDocument,
+    DurabilityLevel, DurabilityMode, DurabilityStatus, EndGroupQuery, ExportDocument,
+    FenceDocument, ForkDocument, ForkGroupDocument, ForkWait, ForkedDocument, FormGroupDocument,
+    FormatsDocument, GcDocument, GroupDocument, GroupNameDocument, GroupSnapshotDocument,
+    GuestDocument, HolderDocument, IoDocument, LimitsDocument, MakeForkDocument, OperationDocument,
+    OperationState, PrepareDocument, PromoteDocument, PruneQuery, PutDocument, RegroupDocument,
+    RegroupedDocument, RenewDataDocument, RestoreDocument, RootDocument, SalvageDocument,
+    SalvageKind, SalvageRange, SalvageRanges, ServerDocument, SetDurability, SetDurabilityDocument,
+    SnapshotDocument, SpaceDocument, TakeSnapshotDocument, WarmDocument, WarmState, WarmUpDocument,
 };
 pub use member::MemberRequest;
 pub use placement::PlacementRequest;

@@ -63,11 +63,12 @@ use clients::departed::Content;
 use clients::rate_limit::RateLimiter;
 use group::Fellows;
 use meter::Meter;
+use prefetch::hot::Hot;
 use prefetch::warm_up::Warm;
 use prefetch::working_set::WorkingSet;
 use read::fetch_scheduler::FetchScheduler;
 use read::fork_base::{Base, Lineage};
-use read::frames::{Frames, InFlightFetches, index, place};
+use read::frames::{Frames, index, place};
 use read::read_ahead::ReadAhead;
 use sync_requests::SyncRequests;
 
@@ -133,6 +134,7 @@ pub struct Export<W: World> {
     pub(crate) journal: OnceCell<(Rc<journal::Journal<W>>, u8)>,
     /// Progress of the cache warm-up.
     pub(crate) warm: Warm,
+    pub(crate) hot: Hot,
     working_set: WorkingSet,
     /// A maintenance pass is queued.
     pub(crate) is_to_be_tidied: Cell<bool>,
@@ -161,7 +163,7 @@ pub(crate) struct Parts<W: World> {
     pub(crate) base: Option<Rc<Base<W>>>,
     /// The shard's scheduler for store fetches.
     pub(crate) turns: Rc<FetchScheduler>,
-    pub(crate) flights: Rc<InFlightFetches>,
+    pub(crate) siblings: context::shard_map::ShardMap,
     pub(crate) lineage: Rc<Lineage<W>>,
     pub(crate) meter: Rc<Meter>,
     /// [`context::ExportConfig::read_wait`].
@@ -210,6 +212,7 @@ impl<W: World> Export<W> {
             causes: Causes::default(),
             journal: OnceCell::new(),
             warm: Warm::default(),
+            hot: Hot::default(),
             working_set: WorkingSet::default(),
             is_to_be_tidied: Cell::new(false),
             successor: OnceCell::new(),
@@ -233,6 +236,7 @@ impl<W: World> Export<W> {
     /// Aborts requests that are waiting for the store or for a promote.
     pub(crate) fn stop(&self) {
         self.stops.set(true);
+        self.hot.news.notify_waiters();
         self.rate_limiter.look_again();
         self.orders.news.notify_waiters();
     }
@@ -353,6 +357,7 @@ impl<W: World> Export<W> {
             volume.resign();
         }
         self.role.set(role);
+        self.hot.news.notify_waiters();
         self.rate_limiter.look_again();
         if let (Role::Fenced | Role::Vanished, Some(local)) = (role, &self.local) {
             local.fence();
@@ -365,7 +370,10 @@ impl<W: World> Export<W> {
     /// requests.
     pub(crate) fn give_way(&self, successor: &Rc<Self>) {
         match self.role() {
-            Role::Prepared | Role::Closed => successor.clients.take_over(&self.clients),
+            Role::Prepared | Role::Closed => {
+                successor.clients.take_over(&self.clients);
+                successor.hot.take_over(&self.hot);
+            }
             Role::ReadOnly => successor.clients.adopt_readers(&self.clients),
             role => unreachable!("a {role:?} export has no successor"),
         }
@@ -471,6 +479,7 @@ impl<W: World> Export<W> {
         if self.working_set.are_on() {
             self.working_set.touch(pages, self.world.now());
         }
+        self.hot.record(&self.world, at, len);
         // The buffer is either filled completely, from the cache and the store, or dropped.
         let mut out = Payload::take(index(pages.bytes()));
         // Check before the lookup, because indexing may finish during the disk read.

@@ -59,9 +59,11 @@ use crate::export::meter::Meters;
 use crate::export::open::decide::is_passed_on;
 use crate::export::open::options::OpenOptions;
 use crate::export::prefetch::residency::Residency;
+use crate::export::prefetch::spill;
 use crate::export::prefetch::warm_up::READS_MAX as WARM_READS_MAX;
 use crate::export::read::fetch_scheduler::FetchScheduler;
 use crate::export::read::fork_base::Lineage;
+use crate::export::read::parent_log;
 use crate::export::registry::Registry;
 use crate::operations::Operations;
 use crate::sync::plan::SegmentLimits;
@@ -177,6 +179,7 @@ impl<W: World> Shard<W> {
         journal: JournalConfig,
     ) -> Result<Self, ShardError> {
         let cache = Box::pin(Cache::open(world.clone(), config.cache)).await?;
+        cache.share(&config.siblings.shared().fills, config.siblings.own());
         let lazy_bucket =
             LazyBucket::new(world.clone(), store, config.bucket).caching_metadata(&cache);
         let held = register_volumes(&cache, &config.siblings);
@@ -214,7 +217,6 @@ impl<W: World> Shard<W> {
             reclaiming: Semaphore::new(RECLAIMING_MAX),
             recoveries: Default::default(),
             turns: FetchScheduler::new(),
-            flights: Rc::default(),
             warming: Semaphore::new(WARM_READS_MAX),
             retaining: Semaphore::new(1),
             sync_options: Cell::default(),
@@ -235,13 +237,22 @@ impl<W: World> Shard<W> {
             siblings: config.siblings,
             config: config.exports,
         });
-        let registry = Rc::new(Registry::new(context, &config.departed));
+        Ok(Self::start(context, &config.departed, held))
+    }
+
+    /// Starts the background tasks, and reopens the volumes in `held`.
+    fn start(context: Rc<ShardContext<W>>, departed: &[Departed], held: Vec<String>) -> Self {
+        parent_log::serve_siblings(&context);
+        context
+            .world
+            .spawn(spill::run(context.cache.clone(), Rc::downgrade(&context)));
+        let registry = Rc::new(Registry::new(context, departed));
         for name in held {
             bring_back(&registry, name);
         }
         bring_back_parents(&registry);
         forgotten::ask(&registry);
-        Ok(Self { registry })
+        Self { registry }
     }
 
     /// The registry that the NBD server connects clients to.

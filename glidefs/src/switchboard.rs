@@ -180,7 +180,7 @@ impl Switchboard {
         Ok(merged::exports(self.all(Request::List).await?))
     }
 
-    /// Shards do not share cached data, so only the shard that would open a volume counts.
+    /// Only the shard that would open a volume counts, because it alone can use the pages in its log.
     async fn cached(&self) -> Answer<Vec<crate::control::CachedDocument>> {
         let shards = self.all(|reply| Request::Placement(PlacementRequest::ListCached(reply)));
         let mut reports = Vec::new();
@@ -296,8 +296,17 @@ impl Switchboard {
             if there == home {
                 continue;
             }
-            let ask = |reply| Request::Delete(member.clone(), DeleteQuery::default(), reply);
-            match self.shards[there].call(ask).await {
+            // A detach keeps the cached data. A volume that another node owns can only be deleted.
+            let detach =
+                |reply| Request::Placement(PlacementRequest::Detach(member.clone(), reply));
+            let delete = |reply| Request::Delete(member.clone(), DeleteQuery::default(), reply);
+            let released = match self.shards[there].call(detach).await {
+                Err(error) if error.kind == ControlErrorKind::Conflict => {
+                    self.shards[there].call(delete).await
+                }
+                detached => detached,
+            };
+            match released {
                 Err(error) if error.kind != ControlErrorKind::NotFound => return Err(error),
                 Ok(_) | Err(_) => self.siblings.settle(member, home),
             }

@@ -5,6 +5,7 @@ pub(crate) mod compression;
 pub(crate) mod container;
 pub(crate) mod envelope;
 pub(crate) mod extent;
+pub(crate) mod hint;
 pub(crate) mod inline;
 pub(crate) mod limits;
 pub(crate) mod name;

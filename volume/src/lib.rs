@@ -79,6 +79,7 @@ pub use crypto::slots::{Changed, InUse, KeyChange, Keyslots};
 pub use error::VolumeError;
 pub use format::boot::{BOOT_BYTES_MAX, BootBuilder, BootExtent, BootIndex, BootPart};
 pub use format::compression::Compression;
+pub use format::hint::Hint;
 pub use format::limits::{BURST_MS_DEFAULT, BURST_MS_MAX, BYTES_PER_S_MIN, Limits};
 pub use format::name::VolumeName;
 pub use format::root::{FORMAT_INLINE, SNAPSHOTS_MAX};
@@ -106,6 +107,7 @@ pub use lineage::snapshots::{fork_snapshot, is_of_fork};
 pub use map::lookup::SHORT_LOOKUP_PAGES_MAX;
 pub use map::offline::OfflineMap;
 pub use prefetch::boot::{BootReader, Layout, Worth};
+pub use prefetch::hot_set::{HotBlock, HotSet};
 pub use prefetch::recent::{in_place, openings, span_bytes, together};
 pub use store::backup::BackupReport;
 pub use store::bucket::IF_MATCH_HINT;
@@ -535,6 +537,16 @@ impl<W: World> Volume<W> {
     pub fn maker_of(&self, frame: &FrameRef) -> Id {
         let maker = self.inner.state.borrow().volumes.id(frame.volume);
         maker.expect("the look-up found it in the list")
+    }
+
+    /// The name of [`Self::maker_of`].
+    pub fn maker_name(&self, frame: &FrameRef) -> Option<String> {
+        self.inner
+            .state
+            .borrow()
+            .volumes
+            .name(frame.volume)
+            .map(str::to_owned)
     }
 
     /// Non-blocking lookup of a few pages. Passes their extents to `takes` in order. Returns false as soon as `takes`

@@ -62,7 +62,7 @@ impl<'a> Export<'a> {
         self.delete(how).flag("purge", true).returning()
     }
 
-    /// Publishes every acknowledged write, and builds the boot object.
+    /// Publishes every acknowledged write, and stores the boot object and the hot set.
     pub fn drain(self) -> Call<ExportDocument> {
         self.call(Method::POST, "/drain")
     }
@@ -137,6 +137,11 @@ impl<'a> Export<'a> {
     /// Samples how much of the export is cached. The name may also be `EXPORT@SNAPSHOT`.
     pub fn cached(self) -> Call<CachedDocument> {
         self.call(Method::GET, "/cache")
+    }
+
+    pub fn set_cached_whole(self, whole: bool) -> Call<CacheSetting> {
+        self.call(Method::PUT, "/cache")
+            .with(&CacheSetting { whole })
     }
 
     pub fn space(self) -> Call<SpaceDocument> {

@@ -174,13 +174,15 @@ pub(crate) struct Settings {
     pub(crate) durability: Option<DurabilityLevel>,
     /// By default, the volume keeps its limits.
     pub(crate) limits: Option<LimitsDocument>,
+    /// By default, the volume keeps its setting.
+    pub(crate) cache_whole: Option<bool>,
     /// From the publish context.
     pub(crate) generation: Option<u64>,
 }
 
 impl Settings {
     pub(crate) fn parse(parameters: &BTreeMap<String, String>) -> Result<Self> {
-        let mut durability = None;
+        let (mut durability, mut cache_whole) = (None, None);
         let mut limits = LimitsDocument {
             iops_max: None,
             bytes_per_s_max: None,
@@ -211,12 +213,15 @@ impl Settings {
                             .map_err(|_choices| invalid("store, local or ceph"))?,
                     );
                 }
+                "cacheWhole" => {
+                    cache_whole = Some(value.parse().map_err(|_other| invalid("true or false"))?);
+                }
                 "iopsMax" => limits.iops_max = within(1..=RATE_MAX)?,
                 "bytesPerSecondMax" => limits.bytes_per_s_max = within(BANDWIDTH_MIN..=RATE_MAX)?,
                 "burstMs" => limits.burst_ms = within(0..=BURST_MS_MAX)?,
                 _ => {
                     return Err(Status::invalid_argument(format!(
-                        "unknown parameter `{key}`; use durability, iopsMax, bytesPerSecondMax, burstMs or csi.storage.k8s.io/fstype"
+                        "unknown parameter `{key}`; use durability, cacheWhole, iopsMax, bytesPerSecondMax, burstMs or csi.storage.k8s.io/fstype"
                     )));
                 }
             }
@@ -230,6 +235,7 @@ impl Settings {
         Ok(Self {
             durability,
             limits: has_rate.then_some(limits),
+            cache_whole,
             generation: None,
         })
     }
@@ -331,6 +337,7 @@ mod tests {
         assert_eq!(settings(&[]).unwrap(), Settings::default());
         for pair in [
             ("durabilty", "local"),
+            ("cacheWhole", "yes"),
             ("durability", ""),
             ("fsType", "xfs"),
             ("iopsMax", "0"),

@@ -55,6 +55,7 @@ const ROUTES: &[(&str, &str, Schema, Schema, Schema)] = &[
     ("post /api/exports/{name}/accept-loss", "Accept missing writes", of::<JournalQuery>, of::<AcceptLossDocument>, EXPORT),
     ("get /api/exports/{name}/metrics", "Get an export's metrics", NONE, NONE, of::<MetricsDocument>),
     ("get /api/exports/{name}/cache", "Measure cached data", NONE, NONE, of::<CachedDocument>),
+    ("put /api/exports/{name}/cache", "Set whether an export is cached whole", NONE, of::<CacheSetting>, of::<CacheSetting>),
     ("get /api/exports/{name}/durability", "Show the durability", NONE, NONE, of::<DurabilityStatus>),
     ("put /api/exports/{name}/durability", "Set the durability", NONE, of::<SetDurability>, of::<DurabilityStatus>),
     ("get /api/exports/{name}/snapshots", "List snapshots", NONE, NONE, list::<SnapshotDocument>),

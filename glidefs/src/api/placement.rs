@@ -6,9 +6,9 @@ use axum::extract::{Path, Query, State};
 
 use super::{Answer, Api, Body, Name, parse};
 use crate::control::{
-    CachedDocument, ConfirmDocument, DiffDocument, DiffQuery, DurabilityDocument, DurabilityStatus,
-    ExportDocument, FormatsDocument, GuestDocument, PlacementRequest, Reply, Request, RootDocument,
-    SetDurability, SpaceDocument,
+    CacheSetting, CachedDocument, ConfirmDocument, DiffDocument, DiffQuery, DurabilityDocument,
+    DurabilityStatus, ExportDocument, FormatsDocument, GuestDocument, PlacementRequest, Reply,
+    Request, RootDocument, SetDurability, SpaceDocument,
 };
 
 pub(super) async fn list_cached(State(api): State<Api>) -> Answer<Vec<CachedDocument>> {
@@ -18,6 +18,19 @@ pub(super) async fn list_cached(State(api): State<Api>) -> Answer<Vec<CachedDocu
 pub(super) async fn cached(State(api): State<Api>, name: Name) -> Answer<CachedDocument> {
     let Path(name) = name?;
     send(&api, |reply| PlacementRequest::Cached(name, reply)).await
+}
+
+pub(super) async fn set_cache(
+    State(api): State<Api>,
+    name: Name,
+    body: Body,
+) -> Answer<CacheSetting> {
+    let Path(name) = name?;
+    let setting = parse(&body?, "{\"whole\": true}")?;
+    send(&api, |reply| {
+        PlacementRequest::SetCache(name, setting, reply)
+    })
+    .await
 }
 
 pub(super) async fn space(State(api): State<Api>, name: Name) -> Answer<SpaceDocument> {

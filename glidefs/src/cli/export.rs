@@ -24,7 +24,7 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
         ExportCommand::Get(named) => get(&named)?,
         ExportCommand::Durability { named, mode } => super::durability::run(&named, mode)?,
         ExportCommand::Detach(named) => change(&named, Export::detach)?,
-        ExportCommand::Cached { remote, name, json } => run_cached(&remote, name.as_deref(), json)?,
+        ExportCommand::Cached(arguments) => run_cached(&arguments)?,
         ExportCommand::Forks { of, json } => return super::fork::tree(&of, json),
         ExportCommand::Drain(named) => change(&named, Export::drain)?,
         ExportCommand::Delete {

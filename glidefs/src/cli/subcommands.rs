@@ -34,17 +34,11 @@ pub(super) enum ExportCommand {
         /// The new durability, which applies to the export's whole group
         mode: Option<crate::control::DurabilityLevel>,
     },
-    /// Show how much of each volume is in this node's cache
-    #[command(after_help = "Example:\n  glidefs export cached vm-alice")]
-    Cached {
-        #[command(flatten)]
-        remote: Remote,
-        /// Measure only this export or EXPORT@SNAPSHOT, as the store has it now
-        name: Option<String>,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    /// Show how much of each volume is in this node's cache, or keep one cached whole
+    #[command(
+        after_help = "Examples:\n  glidefs export cached vm-alice\n  glidefs export cached db --whole"
+    )]
+    Cached(super::cached::Arguments),
     /// Drain an export and release it from this server; its data is kept unless you pass --purge
     #[command(after_help = "Example:
   glidefs export delete vm-alice")]
@@ -100,7 +94,8 @@ pub(super) enum ExportCommand {
     Prepare {
         #[command(flatten)]
         named: Named,
-        /// Maximum bytes to prefetch, newest data first; defaults to 256 MiB, and 0 disables prefetching
+        /// Maximum bytes to prefetch, hot pages first and then the newest data; 0 disables prefetching. By default, only
+        /// the hot pages are prefetched, or 256 MiB of the newest data if there are none
         #[arg(long, value_name = "BYTES")]
         warm_bytes: Option<u64>,
     },

@@ -16,6 +16,8 @@ pub enum PlacementRequest {
     ListCached(Reply<Vec<CachedDocument>>),
     /// Sample one volume or `VOLUME@SNAPSHOT` again, and report how much of it is cached.
     Cached(String, Reply<CachedDocument>),
+    /// Sets whether a volume is cached whole.
+    SetCache(String, super::CacheSetting, Reply<super::CacheSetting>),
     /// Drain a volume and release its ownership, keeping its data in the cache.
     Detach(String, Reply<ExportDocument>),
     /// Check in the store that this node still owns a volume.
@@ -60,6 +62,7 @@ impl PlacementRequest {
             | Self::AllowFormats(..)
             | Self::FailedOperations(_) => None,
             Self::Cached(name, _)
+            | Self::SetCache(name, ..)
             | Self::Detach(name, _)
             | Self::Space(name, _)
             | Self::Root(name, _)

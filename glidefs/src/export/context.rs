@@ -3,6 +3,7 @@
 pub(crate) mod cut_budget;
 pub mod lazy_bucket;
 pub mod shard_map;
+pub(crate) mod shared;
 mod sync_config;
 pub(crate) mod upload_limiter;
 mod urgency;
@@ -20,7 +21,7 @@ use super::clients::Sharing;
 use super::meter::Meters;
 use super::read::fetch_scheduler::FetchScheduler;
 use super::read::fork_base::Lineage;
-use super::read::frames::InFlightFetches;
+
 use crate::operations::Operations;
 use cut_budget::CutBudget;
 use lazy_bucket::LazyBucket;
@@ -69,7 +70,7 @@ pub struct ShardContext<W: World> {
     pub(crate) recoveries: world::sync::watch::Sender<u64>,
     /// Schedules the exports' reads from the store.
     pub(crate) turns: Rc<FetchScheduler>,
-    pub(crate) flights: Rc<InFlightFetches>,
+
     /// Limits in-flight warm-up requests.
     pub(crate) warming: Semaphore,
     /// One closed volume at a time is copied into the fill cache.

@@ -12,14 +12,14 @@ pub(crate) mod decide;
 pub(crate) mod history;
 pub(crate) mod options;
 pub(crate) mod refusals;
+mod waking;
 
 use std::rc::Rc;
 
 use blockcache::{CacheError, CacheVolume, Epoch, Id, LocalVolume, Opened};
+use futures_util::future::join_all;
 use glidefs_nbd::device::ConnectError;
-use glidefs_volume::{
-    Beside, Members, ObjectRef, Owner, RootView, Taker, Volume, VolumeError, VolumeState,
-};
+use glidefs_volume::{Members, Owner, RootView, Volume, VolumeError};
 use world::World;
 
 use super::context::ShardContext;
@@ -35,6 +35,7 @@ use super::{Export, Parts, Role, journal};
 use decide::{Joint, Ours, Plan, Records, Refusal, Seen, decide, join};
 use options::{OpenOptions, Purpose};
 use refusals::{check_named, refused, unavailable, unfit_text};
+use waking::Waking;
 
 /// Attempts to open a volume whose root keeps changing concurrently.
 const OPEN_ATTEMPTS_MAX: u32 = 4;
@@ -56,40 +57,6 @@ enum Attempted<W: World> {
     Raced,
 }
 
-/// Decides which requests an open starts as soon as it has the root. A guest is waiting, so each round trip counts.
-struct Waking<'a, W: World> {
-    context: &'a ShardContext<W>,
-    options: OpenOptions,
-    goes_on: bool,
-}
-
-impl<W: World> Beside for Waking<'_, W> {
-    fn wants_boot(&self, boot: &ObjectRef) -> bool {
-        !self.goes_on && boot::is_wanted(&self.context.cache, boot)
-    }
-
-    /// Takes ownership early only if the log has no volume of this name, whose state would need checking first.
-    fn taker(&self, root: &RootView) -> Option<Taker> {
-        let (context, options) = (self.context, self.options);
-        let is_free = root.state == VolumeState::Detached && root.owner.is_none();
-        let is_known = !context.local_volumes(&root.name, Some(root)).is_empty();
-        // This path takes ownership without first logging an intent, so the log must be intact and have room.
-        let may_not =
-            context.cache.check_room_for_volume().is_err() || context.cache.has_forgotten();
-        if !is_free || is_known || may_not || options.purpose == Purpose::Prepare {
-            return None;
-        }
-        options.floor.check(&root.name, root.epoch, root.cut).ok()?;
-        let options = options.placed_on(root).ok()?;
-        let plan = context.plan(&root.name, options, &Seen::Root(root.clone()));
-        matches!(plan, Plan::Take { .. }).then(|| Taker {
-            owner: context.owner.clone(),
-            nonce: Id(context.world.random_id()),
-            generation: options.generation,
-        })
-    }
-}
-
 impl<W: World> ShardContext<W> {
     /// Opens a volume and the rest of its group, read-write if possible, and starts their sync task. The caller has
     /// locked the names in `together` and ensured capacity for them. `asked` is a fresh store response to reuse, if
@@ -107,20 +74,15 @@ impl<W: World> ShardContext<W> {
             return Ok(Opening::Opened(vec![fork]));
         }
         for _attempt in 0..OPEN_ATTEMPTS_MAX {
+            let beside = Waking::new(self, name, options);
             let asked = match asked.take() {
                 Some(asked) => asked,
                 None if let Err(error) = self.reaches_store_for(name).await => error.into(),
-                None => {
-                    let beside = Waking {
-                        context: self,
-                        options,
-                        // A guest that outlives a server restart or migrates here is not booting, so it needs no boot
-                        // object.
-                        goes_on: self.local_volume(name, None).is_some_and(|it| it.attached)
-                            || options.prepared && options.purpose == Purpose::Promote,
-                    };
-                    Box::pin(self.lazy_bucket.ask_all(name, &beside)).await
+                // The guest is paused and not booting. Its maps load while the volumes are taken.
+                None if options.prepared && options.purpose == Purpose::Promote => {
+                    Box::pin(self.lazy_bucket.ask_roots(name, options.group)).await
                 }
+                None => Box::pin(self.lazy_bucket.ask_all(name, &beside)).await,
             };
             let names = self.names_of(name, &asked.seen, asked.volume.as_ref());
             if names.iter().any(|it| !together.contains(it)) {
@@ -203,7 +165,7 @@ impl<W: World> ShardContext<W> {
             volume: None,
             base: Some(base),
             turns: Rc::clone(&self.turns),
-            flights: Rc::clone(&self.flights),
+            siblings: self.siblings.clone(),
             lineage: Rc::clone(&self.lineage),
             read_wait: self.config.read_wait,
             limits: self.config.limits,
@@ -312,6 +274,10 @@ impl<W: World> ShardContext<W> {
         }
         self.strand(&members, &plans).await?;
         let (joint, records) = join(plans).map_err(|unfit| unfit_text(&members, unfit))?;
+        if !matches!(joint, Joint::Take) {
+            let loaded = Box::pin(members.load_maps()).await;
+            loaded.map_err(|error| unavailable(name, &error))?;
+        }
         match joint {
             Joint::ReadOnly => {
                 let role = match options.prepared {
@@ -394,6 +360,7 @@ impl<W: World> ShardContext<W> {
             Ok(volume) => {
                 tracing::info!(export = name, size_bytes, "created");
                 let export = self.attach(volume.root(), volume).await?;
+                export.hot.note_created();
                 Ok(Attempted::Opened(vec![export]))
             }
             Err(error @ VolumeError::Needed { .. }) => {
@@ -472,9 +439,18 @@ impl<W: World> ShardContext<W> {
         .await?;
         // All members share one nonce, by which the log recognizes them as a group.
         let nonce = journal::nonce(&self.world, self.journal.mode_of(members.volumes()));
-        for (volume, records) in members.volumes().iter().zip(records) {
-            self.intend_take(&volume.root(), *records, nonce).await?;
-        }
+        // The members share the log's flushes.
+        let intents = members
+            .volumes()
+            .iter()
+            .zip(records)
+            .map(async |(volume, records)| {
+                Box::pin(self.intend_take(&volume.root(), *records, nonce)).await
+            });
+        join_all(intents)
+            .await
+            .into_iter()
+            .collect::<Result<(), _>>()?;
         let before = members.asked().root();
         let force = options.force;
         let force = force.filter(|_| owned_elsewhere(&before.owner, self.owner.cache));
@@ -484,9 +460,9 @@ impl<W: World> ShardContext<W> {
                 .filter(|_| options.scope == Scope::Group || name == before.name)
         };
         let taken = members.take_placed(&self.owner, nonce, force, &generation);
-        let taken = Box::pin(taken).await;
-        let roots = match taken {
-            Ok(_) => {
+        let (taken, loaded) = futures_util::join!(Box::pin(taken), Box::pin(members.load_maps()));
+        let roots = match taken.and(loaded) {
+            Ok(()) => {
                 if let Some(if_lost) = recovery {
                     Box::pin(journal::recover(self, members, if_lost)).await?;
                 }
@@ -511,12 +487,12 @@ impl<W: World> ShardContext<W> {
         from: Option<&Owner>,
     ) -> Result<Attempted<W>, ConnectError> {
         let from = owner_text(from);
-        let mut exports = Vec::with_capacity(roots.len());
-        for (volume, root) in volumes.iter().zip(roots) {
+        let exports = volumes.iter().zip(roots).map(|(volume, root)| {
             tracing::info!(export = %root.name, epoch = %root.epoch, %from, cut = %root.cut, cut_time = %root.cut_time, "took ownership");
-            exports.push(self.attach(root, volume.clone()).await?);
-        }
-        Ok(Attempted::Opened(exports))
+            Box::pin(self.attach(root, volume.clone()))
+        });
+        let exports: Result<_, _> = join_all(exports).await.into_iter().collect();
+        Ok(Attempted::Opened(exports?))
     }
 
     /// Drops stale records and logs the intent to take ownership. A group member gets an intent even if it is new to
@@ -625,7 +601,7 @@ impl<W: World> ShardContext<W> {
             volume,
             base: None,
             turns: Rc::clone(&self.turns),
-            flights: Rc::clone(&self.flights),
+            siblings: self.siblings.clone(),
             lineage: Rc::clone(&self.lineage),
             read_wait: self.config.read_wait,
             limits: self.config.limits,

@@ -5,6 +5,7 @@ pub(crate) mod diff;
 pub(crate) mod fetch_scheduler;
 pub(crate) mod fork_base;
 pub(crate) mod frames;
+pub(crate) mod in_flight;
 mod offline;
 pub(crate) mod parent_log;
 pub(crate) mod read_ahead;

@@ -30,7 +30,7 @@ use super::open::confirm::confirm;
 use super::open::decide::{Plan, Seen};
 use super::open::options::{OpenOptions, Purpose};
 use super::open::refusals::refused;
-use super::prefetch::warm_up;
+use super::prefetch::{hot, warm_up};
 use super::{Export, Role};
 pub(crate) use refusals::check_name;
 pub(super) use refusals::left_running;
@@ -109,6 +109,7 @@ impl<W: World> Registry<W> {
             let is_used = reader.role() == Role::ReadOnly && reader.clients.count() > 0;
             if is_same && is_used && reader.size_bytes() <= promoted.size_bytes() {
                 reader.give_way(promoted);
+                hot::start(&self.context, promoted);
             }
         }
     }
@@ -260,11 +261,30 @@ impl<W: World> Registry<W> {
                     return Ok(first.expect("what was asked for is among them"));
                 }
                 Opening::Needs(names, seen) => {
-                    asked = self.widen(door, &names).await.then_some(*seen);
+                    let is_current = self.widen(door, &names).await;
+                    if options.purpose == Purpose::Prepare
+                        && let Some(export) = self.prepared_since(name, &seen.seen)
+                    {
+                        return Ok(export);
+                    }
+                    asked = is_current.then_some(*seen);
                 }
             }
         }
         Err(regrouped(name))
+    }
+
+    /// The export, if it is prepared at this root or a later one. Preparing each member of a group then opens it once.
+    fn prepared_since(&self, name: &str, seen: &Seen) -> Option<Rc<Export<W>>> {
+        let export = self.get(name).filter(|it| it.role() == Role::Prepared)?;
+        let (Seen::Root(seen), ours) = (seen, export.root()?) else {
+            return None;
+        };
+        let is_later =
+            (ours.volume, ours.epoch) == (seen.volume, seen.epoch) && ours.cut > seen.cut;
+        // Restarts the time for which it stays open without clients.
+        export.orders.news.notify_waiters();
+        (ours == *seen || is_later).then_some(export)
     }
 
     /// One attempt to open. The requested export comes first in the result.
@@ -295,6 +315,7 @@ impl<W: World> Registry<W> {
                 }
                 Role::Prepared => {
                     options.prepared = true;
+                    options.group = export.root().and_then(|it| Some(it.group?.id));
                     false
                 }
                 Role::Leaving => {
@@ -392,6 +413,7 @@ impl<W: World> Registry<W> {
                 if export.role() == Role::Prepared {
                     warm_up::go_on(&self.context, &before, &export);
                 }
+                hot::start(&self.context, &export);
             }
             let name = export.name().to_owned();
             self.context.siblings.keep(&name);
@@ -603,6 +625,7 @@ impl<W: World> Registry<W> {
             read_only.retain(|it| it.upgrade().is_some_and(|it| !Rc::ptr_eq(&it, &export)));
             read_only.push(Rc::downgrade(&export));
         }
+        hot::start(&self.context, &export);
         Ok(Rc::new(Connection::new(
             export,
             peer,

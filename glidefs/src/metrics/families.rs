@@ -112,7 +112,7 @@ pub(super) const EXPORT_COUNTERS: &[Row<ExportMeters, f64>] = &[
     ),
     (
         "glidefs_export_warmed_bytes",
-        "Bytes prefetched by prepare and warm requests",
+        "Bytes prefetched for the hot set, for a volume that is cached whole, and by prepare and warm requests",
         |e| float(e.export.io.warmed_bytes),
     ),
     (

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use world::World;
 use world::sync::Semaphore;
@@ -23,7 +24,7 @@ use crate::export::group::{self, Door};
 use crate::export::open::confirm::confirm;
 use crate::export::open::decide::Seen;
 use crate::export::open::options::{IfJournalLost::Refuse, OpenOptions, Purpose};
-use crate::export::prefetch::boot;
+use crate::export::prefetch::{boot, hot};
 
 use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
@@ -340,6 +341,7 @@ async fn put<W: World>(
         return Err(error);
     }
     if let Some(size_bytes) = size_bytes {
+        Box::pin(warm::reserve_growth(registry, &export, size_bytes)).await?;
         grow(&export, size_bytes).await?;
     }
     if let Some(limits) = limits {
@@ -508,14 +510,16 @@ pub(super) async fn explicit_drain<W: World>(
     Ok(drained)
 }
 
-/// Runs [`explicit_drain`], then waits a limited time for the boot object to be stored.
+/// Runs [`explicit_drain`], then waits a limited time for the boot object and the hint to be stored.
 pub(super) async fn drain_with_boot<W: World>(
     registry: &Registry<W>,
     name: &str,
 ) -> Answer<ExportDocument> {
     let drained = explicit_drain(registry, name).await?;
     if let Some(export) = registry.get(name) {
-        boot::lay_out_drained(registry.context(), &export.together()).await;
+        let (context, members) = (registry.context(), export.together());
+        let hints = join_all(members.iter().map(|it| hot::hand_over(context, it)));
+        futures_util::join!(Box::pin(boot::lay_out_drained(context, &members)), hints);
     }
     Ok(drained)
 }

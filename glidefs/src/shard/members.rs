@@ -27,6 +27,7 @@ use crate::control::{
 };
 use crate::export::group::{Door, Scope};
 use crate::export::open::options::{IfJournalLost, OpenOptions};
+use crate::export::prefetch::hot;
 use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
 
@@ -242,6 +243,7 @@ impl<'a, W: World> Regrouping<'a, W> {
                     && [None, version(old)].contains(&version(&new)) =>
             {
                 old.give_way(&new);
+                hot::start(self.registry.context(), &new);
             }
             Err(error @ ConnectError::Unavailable(_)) => return Err(refusal(error)),
             _ => {

@@ -41,6 +41,12 @@ pub(super) async fn perform<W: World>(
             reply,
             residency::measure(registry, &name).await.map_err(refusal),
         ),
+        PlacementRequest::SetCache(name, setting, reply) => {
+            responder.send(
+                reply,
+                Box::pin(super::warm::set_cache(registry, &name, setting)).await,
+            );
+        }
         PlacementRequest::Durability(name, mode, reply) => {
             let status = super::durability::request(registry, &name, mode.map(Into::into)).await;
             responder.send(reply, status.map(Into::into));

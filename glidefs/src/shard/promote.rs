@@ -71,7 +71,9 @@ async fn attempt<W: World>(
     if export.role() == Role::ReadWrite {
         if let Some(generation) = options.generation {
             publish_generation(&export, generation, options.scope).await?;
-            export.placed_at.set(Some(export.world().now()));
+            for member in export.within(options.scope) {
+                member.placed_at.set(Some(export.world().now()));
+            }
         }
         for member in export.together() {
             registry.move_readers_to(&member);

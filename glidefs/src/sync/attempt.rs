@@ -22,7 +22,7 @@ use crate::export::Role;
 use crate::export::context::cut_budget::Reservation;
 use crate::export::context::upload_limiter::{Priority, UploadPermit};
 use crate::export::journal::{self, Journal};
-use crate::export::prefetch::boot;
+use crate::export::prefetch::{boot, hot};
 
 /// How often a partly uploaded cut may be replaced by a newer one.
 const REPLACEMENTS_MAX: u32 = 4;
@@ -348,12 +348,14 @@ impl<W: World> Syncer<W> {
         Ok(())
     }
 
-    /// Builds the boot objects for a detach. They are optional, so a failure is not retried.
+    /// Stores the boot objects and hints for a detach. They are optional, so a failure is not retried.
     async fn lay_out(&self, attempt: &Attempt<W>) {
         let members = self.members.iter().zip(&attempt.parts);
         let undecided = members.filter(|(_, part)| part.boot.get().is_none());
         let laid = undecided.map(async |(member, part)| {
-            let boot = Box::pin(boot::lay_out(&member.context, &member.export)).await;
+            let boot = Box::pin(boot::lay_out(&member.context, &member.export));
+            let (boot, ()) =
+                futures_util::join!(boot, hot::hand_over(&member.context, &member.export));
             part.boot.get_or_init(|| boot);
         });
         join_all(laid.collect()).await;

@@ -257,6 +257,7 @@ impl<W: World> Member<W> {
         let volume = self.volume();
         let loan = volume.loan();
         let (frames, bytes) = self.read(cut, plan).await?;
+        let kept = self.export.hot.is_whole().then(|| frames.clone());
         let sealed = Box::pin(volume.seal_when_idle(frames, loan, || {
             packing.is_none() || self.context.urgency.is_raised()
         }))
@@ -268,6 +269,9 @@ impl<W: World> Member<W> {
         turn.finish(&uploaded, took);
         let uploaded = uploaded?;
         self.count_upload(&uploaded, bytes);
+        if let Some(frames) = kept {
+            Box::pin(volume.keep_hot(frames, &uploaded)).await;
+        }
         Ok(uploaded)
     }
 

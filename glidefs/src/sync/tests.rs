@@ -98,7 +98,7 @@ async fn context(world: &SimWorld) -> Rc<ShardContext<SimWorld>> {
         cuts: Default::default(),
         tidying: Semaphore::new(1),
         turns: FetchScheduler::new(),
-        flights: Rc::default(),
+
         retaining: Semaphore::new(1),
         residency: crate::export::prefetch::residency::Residency::default(),
         warming: Semaphore::new(crate::export::prefetch::warm_up::READS_MAX),
@@ -182,7 +182,7 @@ fn export(
         volume,
         base: None,
         turns: Rc::clone(&context.turns),
-        flights: Rc::clone(&context.flights),
+        siblings: context.siblings.clone(),
         lineage: Rc::clone(&context.lineage),
         read_wait: context.config.read_wait,
         limits: context.config.limits,

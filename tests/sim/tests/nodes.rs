@@ -16,3 +16,4 @@ mod prepare;
 mod renew;
 mod shard;
 mod wake;
+mod warm;

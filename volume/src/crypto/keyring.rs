@@ -160,9 +160,14 @@ pub(crate) struct PrefixKeys {
 }
 
 impl PrefixKeys {
-    fn new(key: Secret) -> Self {
+    pub(crate) fn new(key: Secret) -> Self {
         let root_mac = key.derive(b"", b"glidefs 1 root mac");
         Self { key, root_mac }
+    }
+
+    /// The key that encrypts one version of a hint.
+    pub(crate) fn hint(&self, salt: [u8; 16]) -> Secret {
+        self.key.derive(&salt, b"glidefs 1 hint")
     }
 
     /// The key that wraps one data key, and no other.

@@ -58,6 +58,20 @@ impl<W: World> Volume<W> {
         warm.cloned().collect()
     }
 
+    /// Caches the frames that were uploaded as `segment`, and marks them as hot. Best effort.
+    pub async fn keep_hot(&self, frames: Vec<PlainFrame>, segment: &Uploaded) {
+        self.keep(frames, segment).await;
+        let Some(cache) = self.inner.cache.get() else {
+            return;
+        };
+        let cache = cache.for_volume(self.inner.state.borrow().volumes.own());
+        for extent in segment.extents.iter() {
+            if let Some(key) = extent.fill_key() {
+                cache.mark_hot(key, &extent.in_frame());
+            }
+        }
+    }
+
     /// Puts frames of a segment into the fill cache. Best effort.
     pub(crate) async fn keep(&self, warm: Vec<PlainFrame>, segment: &Uploaded) {
         let Some(cache) = self.inner.cache.get() else {

@@ -206,11 +206,14 @@ impl<W: World> Bucket<W> {
         if purged.held_by.is_some() {
             return Ok(purged);
         }
+        let hint = crate::format::hint::key(name.as_str(), Id(tomb.root.volume));
         let mut after: Option<String> = None;
         loop {
             let (world, store, prefix) = (self.world(), self.store(), name.prefix());
             let page = retry::list(world, store, &prefix, after.as_deref(), PAGE).await?;
-            let own = page.iter().filter(|it| is_of(it, tomb.root.epoch));
+            let own = page
+                .iter()
+                .filter(|it| is_of(it, tomb.root.epoch) || it.key == hint);
             let deleted = own.map(|it| async {
                 retry::delete(world, store, &it.key).await?;
                 Ok::<_, VolumeError>(it.size)

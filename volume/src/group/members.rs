@@ -4,6 +4,7 @@
 //! Taking ownership raises every member's epoch. Otherwise a stale owner would treat another member's epoch as its own
 //! and sweep the new owner's uploads (`docs/internals/model.md`, mistake `epoch-of-one`).
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use blockcache::{Epoch, Id};
@@ -17,8 +18,9 @@ use crate::format::name::VolumeName;
 use crate::format::root::{Home, Root, State, Stored};
 use crate::lineage::snapshots;
 
-use crate::store::bucket::{Bucket, vanished};
+use crate::store::bucket::{Bucket, Loaded, vanished};
 use crate::store::publish::{Plan, Planned, Published, owned, taken};
+use crate::store::reader::Volumes;
 use crate::store::root_swap::{Swapped, SwappedAll};
 use crate::{
     BootReader, GroupName, Hold, Owner, Publish, RootView, Volume, VolumeError, VolumeState,
@@ -34,6 +36,8 @@ pub struct Members<W: World> {
     volumes: Rc<[Volume<W>]>,
     /// Index of the requested volume.
     asked: usize,
+    /// The maps are empty until [`Self::load_maps`].
+    lacks_maps: Rc<Cell<bool>>,
 }
 
 /// Selects work to run concurrently with the map load once the root is read. Each item saves a round trip on open.
@@ -80,16 +84,7 @@ impl<W: World> Bucket<W> {
         name: &str,
         beside: &impl Beside,
     ) -> Result<Members<W>, VolumeError> {
-        let name = VolumeName::parse(name)?;
-        let stored = self.read_root(&name).await?;
-        let stored = stored.ok_or_else(|| vanished(&name))?;
-        let group = match &stored.home {
-            Home::Group(group) => Some(Rc::clone(group)),
-            Home::Own | Home::Forming(_) => None,
-        };
-        let all = group.map_or_else(|| vec![stored], |group| group.of_all());
-        let is_asked = |it: &Stored| it.root.name == name.as_str();
-        let asked = all.iter().position(is_asked).unwrap_or_default();
+        let (all, asked) = Box::pin(self.read_members(name, None)).await?;
         let opened = all.into_iter().map(|stored| {
             let boot = stored.root.boot.as_ref().map(|boot| &boot.object);
             let is_wanted = boot.is_some_and(|boot| beside.wants_boot(boot));
@@ -120,7 +115,56 @@ impl<W: World> Bucket<W> {
             }
         });
         let volumes = try_join_all(opened).await?.into();
-        Ok(Members { volumes, asked })
+        Ok(Members {
+            volumes,
+            asked,
+            lacks_maps: Rc::default(),
+        })
+    }
+
+    /// Like [`Self::open_members`], but reads only the roots, so that the maps can load while the volumes are taken.
+    /// Nothing may be read or published before [`Members::load_maps`] has succeeded. `group` is the volume's last known
+    /// group, which saves a round trip.
+    pub async fn open_roots(
+        &self,
+        name: &str,
+        group: Option<Id>,
+    ) -> Result<Members<W>, VolumeError> {
+        let (all, asked) = Box::pin(self.read_members(name, group)).await?;
+        let volumes = all.into_iter().map(|stored| {
+            let name = VolumeName::parse(&stored.root.name)?;
+            let loaded = Loaded {
+                volumes: Rc::new(Volumes::new(&stored.root, self.prefix_keys())?),
+                stored,
+                map: Default::default(),
+                tail: Default::default(),
+            };
+            Ok(Volume::new(self.clone(), name, loaded, Hold::Free))
+        });
+        Ok(Members {
+            volumes: volumes.collect::<Result<_, VolumeError>>()?,
+            asked,
+            lacks_maps: Rc::new(Cell::new(true)),
+        })
+    }
+
+    /// The roots of a volume and the rest of its group, and the index of the volume among them.
+    async fn read_members(
+        &self,
+        name: &str,
+        group: Option<Id>,
+    ) -> Result<(Vec<Stored>, usize), VolumeError> {
+        let name = VolumeName::parse(name)?;
+        let stored = self.read_root_in(&name, group).await?;
+        let stored = stored.ok_or_else(|| vanished(&name))?;
+        let group = match &stored.home {
+            Home::Group(group) => Some(Rc::clone(group)),
+            Home::Own | Home::Forming(_) => None,
+        };
+        let all = group.map_or_else(|| vec![stored], |group| group.of_all());
+        let is_asked = |it: &Stored| it.root.name == name.as_str();
+        let asked = all.iter().position(is_asked).unwrap_or_default();
+        Ok((all, asked))
     }
 
     /// Releases a volume that was taken but is unreadable, so that another node can try.
@@ -164,6 +208,7 @@ impl<W: World> Volume<W> {
         Members {
             volumes: Rc::new([self.clone()]),
             asked: 0,
+            lacks_maps: Rc::default(),
         }
     }
 
@@ -209,9 +254,27 @@ impl<W: World> Members<W> {
         let members = Self {
             volumes: volumes.into(),
             asked: asked.unwrap_or_default(),
+            lacks_maps: Rc::default(),
         };
         members.check_whole("published")?;
         Ok(members)
+    }
+
+    /// Completes [`Bucket::open_roots`], and does nothing otherwise. It may run beside [`Self::take`], which does not
+    /// change the volumes' contents.
+    pub async fn load_maps(&self) -> Result<(), VolumeError> {
+        if !self.lacks_maps.get() {
+            return Ok(());
+        }
+        let loads = self.volumes.iter().map(async |volume| {
+            let loaded = Box::pin(volume.inner.bucket.load(volume.stored_now())).await?;
+            let mut state = volume.inner.state.borrow_mut();
+            (state.map, state.tail) = (loaded.map, loaded.tail);
+            Ok::<_, VolumeError>(())
+        });
+        try_join_all(loads).await?;
+        self.lacks_maps.set(false);
+        Ok(())
     }
 
     /// In group order, like all per-member lists.
@@ -385,6 +448,10 @@ impl<W: World> Members<W> {
     pub async fn publish(&self, changes: &[Publish]) -> Result<Vec<Published>, VolumeError> {
         self.check_whole("published")?;
         self.check(changes)?;
+        assert!(
+            !self.lacks_maps.get(),
+            "the maps are loaded before a publish"
+        );
         let _turns = self.turns().await;
         for _ in 0..ADOPTIONS_MAX {
             let bases = self.volumes.iter().map(Volume::holding);
@@ -552,6 +619,7 @@ impl<W: World> Members<W> {
         Ok(Self {
             volumes: volumes.into(),
             asked: self.asked,
+            lacks_maps: Rc::default(),
         })
     }
 

@@ -15,6 +15,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use world::{UnixTime, World};
 
 use crate::format::pin::{Pin, Reader};
@@ -115,11 +116,12 @@ impl<W: World> Members<W> {
     /// Pins every member's cut, then rereads the roots. `None` if they no longer reference all the pinned data.
     pub async fn pin_to_read(&self, host: &str) -> Result<Option<ReadPin<W>>, VolumeError> {
         let bucket = self.asked().inner.bucket.clone();
-        let mut held = Vec::with_capacity(self.volumes().len());
-        for volume in self.volumes() {
-            let key = volume.put_read_pin(host).await?;
-            held.push(Held { key, before: None });
-        }
+        let pins = self
+            .volumes()
+            .iter()
+            .map(|it| Box::pin(it.put_read_pin(host)));
+        let keys = try_join_all(pins).await?.into_iter();
+        let held = keys.map(|key| Held { key, before: None }).collect();
         let names: Vec<VolumeName> = {
             let names = self.volumes().iter().map(|it| it.inner.name.clone());
             names.collect()
@@ -160,11 +162,11 @@ impl<W: World> ReadPin<W> {
     /// Deletes the pins. Call after all reads have finished.
     pub async fn release(self) -> Result<(), VolumeError> {
         let bucket = &self.bucket;
-        for held in &self.held {
-            for key in held.before.iter().chain([&held.key]) {
-                retry::delete(bucket.world(), bucket.store(), key).await?;
-            }
-        }
+        let keys = self
+            .held
+            .iter()
+            .flat_map(|it| it.before.iter().chain([&it.key]));
+        try_join_all(keys.map(|key| retry::delete(bucket.world(), bucket.store(), key))).await?;
         Ok(())
     }
 }

@@ -1,14 +1,16 @@
 //! Samples a volume's data, so that its cached share can be estimated later without the map or the store.
 
 use blockcache::{FillKey, PAGE_BYTES, PageNo, PageRange};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use world::World;
 
 use crate::format::extent::{Extent, VOLUME_PAGES_MAX};
 use crate::map::lookup;
-use crate::{Volume, VolumeError};
+use crate::{HotSet, Volume, VolumeError};
 
 const DATA_POINTS_MAX: u64 = 256;
 const BOOT_POINTS_MAX: u64 = 64;
+const HOT_POINTS_MAX: u64 = 64;
 /// The map is divided into cells at the start of each leaf. A sample reads this many cells, and extrapolates the rest.
 const CELLS_MAX: usize = 32;
 
@@ -96,6 +98,30 @@ impl<W: World> Volume<W> {
         let state = self.inner.state.borrow();
         let extents: Vec<Extent> = state.boot.iter().flat_map(|it| it.extents()).collect();
         Sample::of(&extents, BOOT_POINTS_MAX)
+    }
+
+    /// Samples the hot pages that hold published data. The future does not borrow the set.
+    pub fn sample_hot(
+        &self,
+        hot: &HotSet,
+    ) -> impl Future<Output = Result<Sample, VolumeError>> + use<'_, W> {
+        let (pages, hot_pages) = (hot.sample(HOT_POINTS_MAX), hot.hot_pages());
+        async move {
+            let lookups = stream::iter(&pages).map(async |page| {
+                let extents = Box::pin(self.data_extents(&[*page])).await?;
+                let extent = extents
+                    .into_iter()
+                    .find(|it| it.pages.overlap(*page).is_some());
+                Ok::<_, VolumeError>(extent.map(|it| it.part(page.start.0, page.end.0)))
+            });
+            let found: Vec<Option<Extent>> =
+                lookups.buffered(lookup::READS_MAX).try_collect().await?;
+            let extents = Vec::from_iter(found.into_iter().flatten());
+            Ok(Sample {
+                bytes: hot_pages * extents.len() as u64 / pages.len().max(1) as u64 * PAGE_BYTES,
+                ..Sample::of(&extents, HOT_POINTS_MAX)
+            })
+        }
     }
 
     /// The extents that hold data for these sorted ranges. Adjacent parts of one frame are joined.

@@ -413,6 +413,7 @@ impl<W: World, T: Store> Backup<'_, W, T> {
         }
         missing.retain(|it| {
             root_name(&it.key).is_none()
+                && !crate::format::hint::is_key(&it.key)
                 && self
                     .present
                     .borrow_mut()

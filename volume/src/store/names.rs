@@ -4,6 +4,7 @@ use futures_util::StreamExt;
 use world::World;
 
 use super::retry;
+use crate::format::hint;
 use crate::format::name::VOLUMES;
 use crate::format::root::State;
 use crate::map::lookup::READS_MAX;
@@ -59,7 +60,9 @@ impl<W: World> Bucket<W> {
             for objects in volumes {
                 let key = &objects[objects.len() - 1].key;
                 names.extend(VolumeName::parse(directory(key)).map(|name| FoundName {
-                    is_bare: objects.len() == 1 && *key == name.root_key(),
+                    // A release without hints does not delete them in a purge.
+                    is_bare: *key == name.root_key()
+                        && objects.iter().rev().skip(1).all(|it| hint::is_key(&it.key)),
                     name,
                 }));
                 after = Some(past(directory(key)).max(key.clone()));

@@ -113,6 +113,10 @@ impl Volumes {
         Some(self.named.get(usize::from(number))?.volume)
     }
 
+    pub(crate) fn name(&self, number: u16) -> Option<&str> {
+        Some(&self.named.get(usize::from(number))?.name)
+    }
+
     /// The key that encrypts the volume's new objects.
     pub(crate) fn writing_key(&self, epoch: Epoch) -> Option<Secret> {
         self.named.first()?.keys(epoch).into_iter().next()

@@ -150,6 +150,25 @@ impl<W: World> Bucket<W> {
         })
     }
 
+    /// Like [`Self::read_root`], with one round trip instead of two if the volume is still a member of `group`. A formed
+    /// group is authoritative at the time when it is read.
+    pub(crate) async fn read_root_in(
+        &self,
+        name: &VolumeName,
+        group: Option<Id>,
+    ) -> Result<Option<Stored>, VolumeError> {
+        if let Some(id) = group {
+            let (own, group) = futures_util::join!(self.read_own(name), self.read_group(id));
+            if let (Some((own, etag)), Ok(Some(group))) = (own?, group)
+                && group.group.phase == Phase::Formed
+                && own.group.as_ref().is_some_and(|it| it.id == id.0)
+            {
+                return resolved(name, own, etag, &group).map(Some);
+            }
+        }
+        Box::pin(self.read_root(name)).await
+    }
+
     /// Reads the volume's own root object, which may not be authoritative.
     pub(crate) async fn read_own(
         &self,

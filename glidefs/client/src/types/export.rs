@@ -160,7 +160,7 @@ pub struct IoDocument {
     pub collected_objects: u64,
     #[serde(default)]
     pub collected_bytes: u64,
-    /// Bytes prefetched for prepare and warm requests.
+    /// Bytes prefetched for the hot set, for a volume that is cached whole, and for prepare and warm requests.
     #[serde(default)]
     pub warmed_bytes: u64,
     /// Requests delayed by the export's rate limits. `limited_us` is their total delay.
@@ -216,7 +216,8 @@ pub struct DeleteQuery {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PrepareDocument {
-    /// The maximum bytes to prefetch, newest data first. Defaults to 256 MiB, and 0 disables prefetching.
+    /// The maximum bytes to prefetch: hot pages first, then the newest data. 0 disables prefetching. By default, only the
+    /// hot pages are prefetched, or 256 MiB of the newest data if there are none.
     pub warm_bytes: Option<u64>,
 }
 

@@ -14,8 +14,29 @@ pub struct CachedDocument {
     /// The boot working set, and the cached part of it.
     pub boot_bytes: u64,
     pub boot_cached_bytes: u64,
-    /// `cached_bytes`, with the boot working set counted four times.
+    /// The pages that clients read repeatedly, and the cached part of them.
+    #[serde(default)]
+    pub hot_bytes: u64,
+    #[serde(default)]
+    pub hot_cached_bytes: u64,
+    /// `cached_bytes`, with the boot working set counted four times. Hot pages count up to 256 times more, and all of
+    /// them at most as much as four times `data_bytes`.
     pub weighted_bytes: u64,
+    /// Whether the volume is set to be cached whole.
+    #[serde(default)]
+    pub whole: bool,
+    /// The progress of prefetching an open export's hot pages, or all of it if it is cached whole.
+    #[serde(default)]
+    pub prefetch: Option<super::WarmDocument>,
+}
+
+/// How a volume is cached by whichever node serves it.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct CacheSetting {
+    /// Load all of the volume's data, and keep it ahead of other volumes'.
+    pub whole: bool,
 }
 
 /// The placement generation at which the caller believes that this node owns a volume.

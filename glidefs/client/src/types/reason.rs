@@ -46,6 +46,8 @@ pub enum Reason {
     WritesLost,
     /// An object in the store is missing or damaged.
     DataDamaged,
+    /// This node's cache has no room to hold the volume whole.
+    CacheTooSmall,
     ShuttingDown,
 }
 

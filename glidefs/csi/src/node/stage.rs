@@ -158,6 +158,9 @@ async fn take(api: &Api, name: &str, access: Access, settings: Settings) -> Resu
     if durability != current {
         api.send(export.set_durability(durability)).await?;
     }
+    if let Some(whole) = settings.cache_whole {
+        api.send(export.set_cached_whole(whole)).await?;
+    }
     if settings.limits.is_some() {
         api.send(export.put(&PutDocument {
             size_gb: None,

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use blockcache::Cache;
+use blockcache::{Cache, Id};
 use world::sync::Semaphore;
 use world::{Instant, StoreError, StoreErrorKind, World};
 
@@ -206,6 +206,13 @@ impl<W: World> LazyBucket<W> {
     /// finished.
     pub(crate) async fn ask_all(&self, name: &str, beside: &impl Beside) -> Asked<Members<W>> {
         let opening = async |bucket: Bucket<W>| Box::pin(bucket.open_waking(name, beside)).await;
+        let root = |members: &Members<W>| members.asked().root();
+        Box::pin(self.ask_store(name, opening, root)).await
+    }
+
+    /// Like [`Self::ask_all`], without the maps: see [`Bucket::open_roots`].
+    pub(crate) async fn ask_roots(&self, name: &str, group: Option<Id>) -> Asked<Members<W>> {
+        let opening = async |bucket: Bucket<W>| Box::pin(bucket.open_roots(name, group)).await;
         let root = |members: &Members<W>| members.asked().root();
         Box::pin(self.ask_store(name, opening, root)).await
     }

@@ -16,10 +16,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use blockcache::Id;
 
+use super::shared::Shared;
+
 /// Maximum unconfirmed assignments. At the limit all are dropped, which costs at most a redirect each.
 const GUESSES_MAX: usize = 4096;
-/// How many more names than the least loaded shard a shard may take so that forks share its cache. Without a limit, all
-/// forks of one template would use one core and one share of the cache.
+/// How many more names than the least loaded shard a shard may take so that forks read their parent's log directly.
+/// Without a limit, all forks of one template would use one core.
 const LEAD_MAX: usize = 4;
 
 /// A shard's view of the others.
@@ -27,6 +29,7 @@ const LEAD_MAX: usize = 4;
 pub struct ShardMap {
     own: usize,
     board: Arc<Mutex<Board>>,
+    shared: Arc<Shared>,
 }
 
 #[derive(Debug)]
@@ -52,8 +55,10 @@ impl ShardMap {
             homes: BTreeMap::new(),
             guesses: 0,
         }));
+        let shared = Arc::new(Shared::new(count));
         let view = |own| Self {
             own,
+            shared: Arc::clone(&shared),
             board: Arc::clone(&board),
         };
         (0..count).map(view).collect()
@@ -63,6 +68,14 @@ impl ShardMap {
     pub fn none() -> Self {
         let mut all = Self::new(1);
         all.remove(0)
+    }
+
+    pub(crate) fn own(&self) -> usize {
+        self.own
+    }
+
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.shared
     }
 
     pub(crate) fn is_first(&self) -> bool {
@@ -106,9 +119,13 @@ impl ShardMap {
 
     /// Whether the name is confirmed to be on another shard.
     pub(crate) fn is_elsewhere(&self, name: &str) -> bool {
-        let board = self.board();
-        let home = board.homes.get(name);
-        home.is_some_and(|home| home.is_known && home.shard != self.own)
+        self.known_elsewhere(name).is_some()
+    }
+
+    /// The other shard that the name is confirmed to be on, if any.
+    pub(crate) fn known_elsewhere(&self, name: &str) -> Option<usize> {
+        let home = *self.board().homes.get(name)?;
+        (home.is_known && home.shard != self.own).then_some(home.shard)
     }
 
     /// The shard to route the name to, unless it is this shard.

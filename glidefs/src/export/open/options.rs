@@ -2,7 +2,7 @@
 
 use crate::export::group::Scope;
 
-use blockcache::{Epoch, Seq};
+use blockcache::{Epoch, Id, Seq};
 use glidefs_nbd::device::ConnectError;
 use glidefs_volume::RootView;
 
@@ -22,6 +22,8 @@ pub(crate) struct OpenOptions {
     /// Advertise the export as writable even if another node owns the volume, because it is prepared.
     pub(crate) prepared: bool,
     pub(crate) if_journal_lost: IfJournalLost,
+    /// The group that the volume was in when it was prepared.
+    pub(crate) group: Option<Id>,
 }
 
 /// What to do with a volume whose Ceph journal cannot be read.

@@ -13,6 +13,7 @@
 //! [`crate::export::read::frames`] handles reads that arrive during the download.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use blockcache::{Cache, CacheVolume, FillKey, Id, Known, PAGE_BYTES, PageRange};
@@ -30,6 +31,7 @@ use super::warm_up::half_of_room;
 use crate::export::context::ShardContext;
 use crate::export::context::upload_limiter::Priority;
 use crate::export::read::frames::{Piece, index, place};
+use crate::export::read::in_flight::{Flight, Lead};
 use crate::export::read::parent_log;
 use crate::export::{Export, Role, apply_patches};
 
@@ -105,6 +107,18 @@ fn index_key(boot: Id) -> FillKey {
     }
 }
 
+/// Keeps other shards from downloading the object too. The error is their download.
+pub(crate) fn claim<W: World>(
+    context: &ShardContext<W>,
+    boot: &ObjectRef,
+) -> Result<Arc<Lead>, Arc<Flight>> {
+    let siblings = &context.siblings;
+    siblings
+        .shared()
+        .flights
+        .claim_boot(Id(boot.id), siblings.own())
+}
+
 /// Prefetches the export's boot object, if any, in the background.
 pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, export: &Rc<Export<W>>) {
     let Some(volume) = export.frames().volume() else {
@@ -113,9 +127,16 @@ pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, export: &Rc<Export<
     let Some(object) = volume.boot() else {
         return;
     };
+    let claim = claim(context, &object);
+    if let Err(download) = &claim {
+        export.frames().follow_boot(Arc::clone(download));
+    }
     let (context, export) = (Rc::clone(context), Rc::clone(export));
     let world = context.world.clone();
     world.spawn(async move {
+        if let Err(download) = &claim {
+            download.wait().await;
+        }
         let waking = Waking {
             context: &context,
             export: &export,

@@ -1,4 +1,4 @@
-//! Estimates how much of each volume is in this shard's cache.
+//! Estimates how much of each volume is in this node's cache.
 //!
 //! Fetched frames belong to no volume, so the cache cannot count them per volume. Instead each volume has a sample of
 //! its pages, drawn from its map. Checking the sample against the cache needs no request to the store, so a report on a
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use blockcache::{Epoch, Id, Known, LocalVolume, PageRange, Seq};
 use glidefs_nbd::device::ConnectError;
-use glidefs_volume::{Point, Sample, Volume};
+use glidefs_volume::{Point, Sample, Volume, VolumeError};
 use world::race::race;
 use world::sync::oneshot;
 use world::{Instant, World};
@@ -34,6 +34,9 @@ const SAMPLE_WAIT_MAX: Duration = Duration::from_secs(1);
 const RESAMPLE_INTERVAL: Duration = Duration::from_secs(300);
 /// A guest waits for every miss in its boot working set, so those bytes count this many times.
 const BOOT_WEIGHT: u64 = 4;
+/// A hot page that misses costs a request of its own, so the hot set counts this many times, up to a multiple of all data.
+const HOT_WEIGHT: u64 = 256;
+const HOT_DATA_MULTIPLE_MAX: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(crate) struct Residency {
@@ -47,6 +50,9 @@ pub(crate) struct Residency {
 struct Entry {
     data: Sample,
     boot: Sample,
+    hot: Sample,
+    /// The hot set has changed since the sample was drawn.
+    is_stale: bool,
     /// The volume's state in the log when the sample was drawn.
     position: Option<Position>,
     /// The volume's ID in the log.
@@ -129,7 +135,9 @@ fn due<W: World>(registry: &Registry<W>) -> Vec<String> {
                 ..then
             } != now
         });
-        was_reopened || is_old && (entry.has_failed || entry.position != Some(now))
+        was_reopened
+            || entry.is_stale
+            || is_old && (entry.has_failed || entry.position != Some(now))
     };
     locals
         .into_iter()
@@ -167,6 +175,8 @@ pub(crate) async fn measure<W: World>(
             .await
             .map_err(|error| unavailable(name, &error))?;
         entry.boot = Box::pin(volume.sample_boot()).await;
+        let hot = Box::pin(sample_hot(registry, name, &volume)).await;
+        (entry.hot, entry.report.whole) = hot.map_err(|error| unavailable(name, &error))?;
         Ok(())
     }
     .await;
@@ -177,6 +187,24 @@ pub(crate) async fn measure<W: World>(
         context.residency.insert(entry);
     }
     outcome.map(|()| report)
+}
+
+/// Also returns whether the volume is set to be cached whole.
+async fn sample_hot<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+    volume: &Volume<W>,
+) -> Result<(Sample, bool), VolumeError> {
+    if let Some(export) = registry.get(name).filter(|it| it.role() == Role::ReadWrite)
+        && let Some(is_whole) = export.hot.wants_whole()
+    {
+        return Ok((
+            export.hot.with(|set| volume.sample_hot(set)).await?,
+            is_whole,
+        ));
+    }
+    let (hint, _) = Box::pin(volume.read_hint()).await?;
+    Ok((volume.sample_hot(&hint.hot).await?, hint.is_whole))
 }
 
 async fn open<W: World>(registry: &Registry<W>, name: &str) -> Result<Volume<W>, ConnectError> {
@@ -201,6 +229,13 @@ impl Residency {
     /// Drops the sample of an export that was deleted.
     pub(crate) fn remove(&self, name: &str) {
         self.entries.borrow_mut().remove(name);
+    }
+
+    /// Has the next report draw a new sample.
+    pub(crate) fn invalidate(&self, name: &str) {
+        if let Some(entry) = self.entries.borrow_mut().get_mut(name) {
+            entry.is_stale = true;
+        }
     }
 
     fn insert(&self, entry: Entry) {
@@ -251,7 +286,16 @@ impl Entry {
             report.cached_bytes + self.data.bytes_where(|it| !is_logged(it) && !is_filled(it));
         report.boot_bytes = self.boot.bytes;
         report.boot_cached_bytes = self.boot.bytes_where(|it| is_logged(it) || is_filled(it));
-        report.weighted_bytes = report.cached_bytes + (BOOT_WEIGHT - 1) * report.boot_cached_bytes;
+        report.hot_bytes = self.hot.bytes;
+        report.hot_cached_bytes = self.hot.bytes_where(|it| is_logged(it) || is_filled(it));
+        let hot_weight =
+            (HOT_DATA_MULTIPLE_MAX * report.data_bytes / report.hot_bytes.max(1)).min(HOT_WEIGHT);
+        report.weighted_bytes = report.cached_bytes
+            + (BOOT_WEIGHT - 1) * report.boot_cached_bytes
+            + hot_weight * report.hot_cached_bytes;
+        report.prefetch = registry
+            .get(&report.name)
+            .and_then(|it| it.hot.progress.document());
         self.counted_at = now;
     }
 }

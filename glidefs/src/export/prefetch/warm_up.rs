@@ -1,5 +1,4 @@
-//! Loads an export's data into the cache before it is read: for a prepared export, or for any open one on request.
-//! Fetches either an address range or the most recently written data first.
+//! Loads an export's data into the cache before it is read: when it opens, when it is prepared, or on request.
 //!
 //! ```text
 //! start -> Running --> Done      the requested amount, or all data, is cached
@@ -13,19 +12,23 @@
 //! fetched on demand.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use blockcache::{Cache, Known, PAGE_BYTES, PageRange};
+use blockcache::{Cache, FillKey, Known, PAGE_BYTES, PageRange};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use glidefs_volume::{FrameRef, Volume, VolumeError, openings, span_bytes, together};
+use glidefs_volume::{
+    FrameRef, HotSet, Source, Volume, VolumeError, in_place, span_bytes, together,
+};
 use world::World;
 use world::sync::{Semaphore, SemaphorePermit};
 
 use crate::control::{WarmDocument, WarmState};
 use crate::export::context::ShardContext;
+use crate::export::read::frames::{Piece, is_temporary, key};
 use crate::export::{Export, Role};
 
 /// Permits for concurrent store requests, shared by a shard's warm-ups.
@@ -34,7 +37,7 @@ pub(crate) const READS_MAX: usize = 32;
 const READ_BYTES: u64 = 256 << 10;
 /// Permits per map lookup, which can fetch this many leaves concurrently.
 const LOOKUP_READS: u32 = 16;
-pub(crate) const BYTES_DEFAULT: u64 = 256 << 20;
+const BYTES_DEFAULT: u64 = 256 << 20;
 /// At most one map leaf is read per this many requested bytes, or a sparse map would cost more than its data. A full
 /// leaf covers at least 8 MiB.
 const LEAF_WORTH_BYTES: u64 = 2 << 20;
@@ -52,13 +55,35 @@ const BUSY_PAUSES_MAX: u32 = 150;
 /// Pages per map lookup.
 const WINDOW_PAGES: u64 = (64 << 20) / PAGE_BYTES;
 
+/// Blocks of the hot set per step. Their frames are fetched in the order in which they are stored.
+const HOT_BLOCKS_MAX: usize = 1024;
+/// Decoded bytes per request.
+const BATCH_BYTES_MAX: u64 = 4 << 20;
+/// A request for hot frames reads at most this fraction more, in the gaps between them.
+const HOT_GAP_SHARE: u64 = 8;
+
+/// Which data comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Selection {
+    Range(PageRange),
+    /// The most recently written data first.
+    Recent,
+    /// The hot set, the hottest pages first.
+    Hot,
+    /// The hot set. If there is none, [`BYTES_DEFAULT`] of recent data.
+    HotOrRecent,
+    HotThenRecent,
+    /// All data, which is then pinned in the cache.
+    Whole,
+    HotThenWhole,
+}
+
 /// The data to prefetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Wanted {
     /// Upper limit.
     pub(crate) bytes: u64,
-    /// `None` selects the whole volume, most recently written first.
-    pub(crate) pages: Option<PageRange>,
+    pub(crate) selection: Selection,
 }
 
 /// A warm-up of a different range is running.
@@ -74,6 +99,10 @@ pub(crate) struct Warm {
     bytes_max: Cell<u64>,
     bytes: Cell<u64>,
     note: RefCell<Option<String>>,
+    /// It was requested again while it ran, so the hint may have changed.
+    is_repeated: Cell<bool>,
+    /// The latest run met a store error that may pass.
+    pub(super) has_met_outage: Cell<bool>,
 }
 
 impl Warm {
@@ -91,6 +120,14 @@ impl Warm {
         self.state.get() == Some(WarmState::Running)
     }
 
+    pub(super) fn clear(&self) {
+        self.state.set(None);
+    }
+
+    pub(crate) fn stop(&self, note: String) {
+        self.end(WarmState::Stopped, Some(note));
+    }
+
     fn end(&self, state: WarmState, note: Option<String>) {
         self.state.set(Some(state));
         self.note.replace(note);
@@ -105,12 +142,17 @@ pub(crate) fn start<W: World>(
 ) -> Result<(), Busy> {
     let warm = &export.warm;
     let before = warm.wanted.get().filter(|_| warm.is_running());
-    if before.is_some_and(|before| before.pages != wanted.pages) {
+    let range = |it: Wanted| match it.selection {
+        Selection::Range(pages) => Some(pages),
+        _ => None,
+    };
+    if before.is_some_and(|before| range(before) != range(wanted)) {
         return Err(Busy);
     }
     let bytes_max = wanted.bytes.min(half_of_room(&context.cache));
     warm.wanted.set(Some(wanted));
     warm.bytes_max.set(bytes_max);
+    warm.is_repeated.set(before.is_some());
     if before.is_some() {
         return Ok(());
     }
@@ -118,8 +160,32 @@ pub(crate) fn start<W: World>(
     warm.end(WarmState::Running, None);
     let (context, export) = (Rc::clone(context), Rc::clone(export));
     let world = context.world.clone();
-    world.spawn(async move { run(&context, &export, wanted.pages).await });
+    world.spawn(async move {
+        let before = export.meter().io.get().warmed_bytes;
+        run(&context, &export, &export.warm).await;
+        // Restart the idle timer so that the requester and the guest find the export still open.
+        export.clients.renew(context.world.now());
+        export.orders.wake.notify_one();
+        let fetched_bytes = export.meter().io.get().warmed_bytes - before;
+        let bytes = export.warm.bytes.get();
+        tracing::info!(export = %export.name(), bytes, fetched_bytes, "warm-up finished");
+    });
     Ok(())
+}
+
+/// Runs the warm-up that nobody has requested, which does not keep the export open. Returns whether it is complete.
+pub(super) async fn prefetch<W: World>(
+    context: &ShardContext<W>,
+    export: &Export<W>,
+    selection: Selection,
+) -> bool {
+    let (warm, bytes) = (&export.hot.progress, u64::MAX);
+    warm.wanted.set(Some(Wanted { bytes, selection }));
+    warm.bytes_max.set(half_of_room(&context.cache));
+    warm.end(WarmState::Running, None);
+    warm.has_met_outage.set(false);
+    run(context, export, warm).await;
+    warm.state.get() == Some(WarmState::Done)
 }
 
 /// Carries the warm-up request of `before` over to the prepared export that replaces it.
@@ -151,38 +217,33 @@ enum Stop {
     Failed(String),
 }
 
-async fn run<W: World>(context: &ShardContext<W>, export: &Export<W>, pages: Option<PageRange>) {
+async fn run<W: World>(context: &ShardContext<W>, export: &Export<W>, warm: &Warm) {
     let Some(volume) = export.frames().volume() else {
         let why = "the volume is not published yet, or the store has been unreachable since startup; drain the export and try again";
-        return export.warm.end(WarmState::Stopped, Some(why.to_owned()));
+        return warm.stop(why.to_owned());
     };
-    let before = export.meter().io.get().warmed_bytes;
     let mut warming = Warming {
         context,
         export,
+        warm,
         volume,
         role: export.role(),
         pass: Pass::default(),
         failures: 0,
         keeping: Semaphore::new(1),
     };
-    match Box::pin(warming.bring_all(pages)).await {
-        Ok(()) => export.warm.end(WarmState::Done, None),
-        Err(Stop::Over) => export.warm.end(WarmState::Stopped, None),
-        Err(Stop::Failed(why)) => export.warm.end(WarmState::Stopped, Some(why)),
+    match Box::pin(warming.bring_all()).await {
+        Ok(()) => warm.end(WarmState::Done, None),
+        Err(Stop::Over) => warm.end(WarmState::Stopped, None),
+        Err(Stop::Failed(why)) => warm.stop(why),
     }
-    // Restart the idle timer so that the requester and the guest find the export still open.
-    export.clients.renew(context.world.now());
-    export.orders.wake.notify_one();
-    let fetched_bytes = export.meter().io.get().warmed_bytes - before;
-    let bytes = export.warm.bytes.get();
-    tracing::info!(export = %export.name(), bytes, fetched_bytes, "warm-up finished");
 }
 
 /// A running warm-up.
 struct Warming<'a, W: World> {
     context: &'a ShardContext<W>,
     export: &'a Export<W>,
+    warm: &'a Warm,
     volume: Volume<W>,
     /// The export's role at the start.
     role: Role,
@@ -203,24 +264,31 @@ struct Pass {
     cut_at: Option<u64>,
     /// Some data was skipped, and another pass may get it.
     has_skipped: bool,
+    /// The hot frames that are counted in `planned`.
+    hot: BTreeSet<FillKey>,
+    /// Requests read little besides the wanted frames.
+    is_sparing: bool,
+    /// Progress counts the volume's pages instead of frames.
+    is_whole: bool,
 }
 
 impl<W: World> Warming<'_, W> {
-    async fn bring_all(&mut self, pages: Option<PageRange>) -> Result<(), Stop> {
-        let warm = &self.export.warm;
-        for _ in 0..PASSES_MAX {
+    async fn bring_all(&mut self) -> Result<(), Stop> {
+        let warm = self.warm;
+        for passes in 1..=PASSES_MAX {
             warm.bytes.set(0);
+            warm.is_repeated.set(false);
             self.pass = Pass {
                 version: self.volume.version(),
                 ..Pass::default()
             };
-            match pages {
-                None => Box::pin(self.bring_recent()).await?,
-                Some(pages) => Box::pin(self.bring_pages(pages)).await?,
-            }
+            Box::pin(self.bring_selection()).await?;
             // The limit may have been raised during the pass.
             let is_raised = self.pass.cut_at.is_some_and(|it| it < self.bytes_max());
-            if self.pass.has_skipped || is_raised {
+            let has_new_hint = warm.is_repeated.get()
+                && self.export.hot.with(HotSet::hot_pages) > 0
+                && passes < PASSES_MAX;
+            if self.pass.has_skipped || is_raised || has_new_hint {
                 continue;
             }
             let wanted_bytes = warm.wanted.get().map_or(0, |wanted| wanted.bytes);
@@ -235,6 +303,129 @@ impl<W: World> Warming<'_, W> {
         Err(Stop::Failed(why.to_owned()))
     }
 
+    fn selection(&self) -> Selection {
+        self.warm
+            .wanted
+            .get()
+            .map_or(Selection::Recent, |it| it.selection)
+    }
+
+    async fn bring_selection(&mut self) -> Result<(), Stop> {
+        match self.selection() {
+            Selection::Range(pages) => Box::pin(self.bring_pages(pages)).await,
+            Selection::Whole => Box::pin(self.bring_whole()).await,
+            Selection::HotThenWhole => {
+                Box::pin(self.bring_hot()).await?;
+                Box::pin(self.bring_whole()).await
+            }
+            Selection::Recent => Box::pin(self.bring_recent()).await,
+            Selection::HotOrRecent if self.export.hot.with(HotSet::hot_pages) == 0 => {
+                self.warm.bytes_max.set(self.bytes_max().min(BYTES_DEFAULT));
+                Box::pin(self.bring_recent()).await?;
+                // Reaching the default size completes the request.
+                self.pass.cut_at = None;
+                Ok(())
+            }
+            Selection::Hot | Selection::HotOrRecent => Box::pin(self.bring_hot()).await,
+            Selection::HotThenRecent => {
+                Box::pin(self.bring_hot()).await?;
+                Box::pin(self.bring_recent()).await
+            }
+        }
+    }
+
+    async fn bring_hot(&mut self) -> Result<(), Stop> {
+        let ranks = self.export.hot.with(HotSet::ranked);
+        self.pass.is_sparing = true;
+        for blocks in ranks.iter().flat_map(|it| it.chunks(HOT_BLOCKS_MAX)) {
+            if self.pass.cut_at.is_some() {
+                break;
+            }
+            let mut pieces = self
+                .pieces(blocks.iter().map(|it| it.ranges().collect()))
+                .await?;
+            let frames = in_place(pieces.iter().map(|it| it.frame.clone()).collect());
+            pieces.retain(|it| !self.is_in_log(it.run));
+            let is_wanted = |it: &&Piece| {
+                let source = Source::Frame {
+                    frame: it.frame.clone(),
+                    skip: it.skip,
+                };
+                self.export.frames().wanted(it.run, source).is_some()
+            };
+            let missing =
+                BTreeSet::from_iter(pieces.iter().filter(is_wanted).map(|it| key(&it.frame)));
+            let keys = Vec::from_iter(frames.iter().map(key));
+            Box::pin(self.bring(frames, Some(&missing))).await?;
+            self.pass.hot.extend(keys);
+            let cache = self.context.cache.for_volume(self.volume.root().volume);
+            pieces
+                .iter()
+                .for_each(|it| cache.mark_hot(key(&it.frame), &it.pages()));
+        }
+        self.pass.is_sparing = false;
+        Ok(())
+    }
+
+    async fn bring_whole(&mut self) -> Result<(), Stop> {
+        (self.pass.cut_at, self.pass.planned, self.pass.is_whole) = (None, 0, true);
+        self.warm.bytes.set(0);
+        self.warm.bytes_max.set(self.export.size_bytes());
+        let end = self.export.size_bytes().div_ceil(PAGE_BYTES);
+        for start in (0..end.div_ceil(WINDOW_PAGES)).map(|it| it * WINDOW_PAGES) {
+            if !self.export.hot.is_whole() {
+                return Err(Stop::Over);
+            }
+            let window = PageRange::new(start, (start + WINDOW_PAGES).min(end));
+            let pieces = self.pieces([vec![window]].into_iter()).await?;
+            self.warm
+                .bytes
+                .update(|it| it + pieces.iter().map(|it| it.run.bytes()).sum::<u64>());
+            // Pages in the log count as missing, because only fills can be pinned.
+            let missing = pieces
+                .iter()
+                .filter(|it| !self.export.frames().keeps_piece(it));
+            let missing = in_place(missing.map(|it| it.frame.clone()).collect());
+            Box::pin(self.fetch_all(&missing)).await?;
+            pieces
+                .iter()
+                .for_each(|it| self.context.cache.pin(key(&it.frame), &it.pages()));
+        }
+        Ok(())
+    }
+
+    /// Looks up groups of sorted, nearby ranges. Waits first until the log's index and the boot object are complete,
+    /// because they may have the same pages.
+    async fn pieces(
+        &mut self,
+        groups: impl Iterator<Item = Vec<PageRange>>,
+    ) -> Result<Vec<Piece>, Stop> {
+        while !self.is_over()
+            && (self.export.frames().is_booting()
+                || self.export.local().is_some_and(|it| !it.is_indexed()))
+        {
+            self.context.world.sleep(BUSY_PAUSE).await;
+        }
+        self.calm().await?;
+        let (volume, world) = (&self.volume, &self.context.world);
+        let lookups = stream::iter(groups).map(async |ranges| {
+            let _turn = self.context.warming.acquire().await;
+            // Lookups in memory never suspend.
+            world.yield_now().await;
+            Box::pin(volume.lookup_among(&ranges)).await
+        });
+        let found: Vec<_> = lookups.buffered(LOOKUP_READS as usize).collect().await;
+        if let Some(error) = found.iter().find_map(|it| it.as_ref().err()) {
+            self.failed(error)?;
+        }
+        Ok(found
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(Piece::of)
+            .collect())
+    }
+
     async fn bring_pages(&mut self, pages: PageRange) -> Result<(), Stop> {
         let mut start = pages.start.0;
         while self.pass.cut_at.is_none() && start < pages.end.0 {
@@ -246,7 +437,7 @@ impl<W: World> Warming<'_, W> {
                 Box::pin(self.volume.frames_of(PageRange::new(start, end))).await
             };
             match looked {
-                Ok(frames) => Box::pin(self.bring(frames)).await?,
+                Ok(frames) => Box::pin(self.bring(frames, None)).await?,
                 Err(error) => self.failed(&error)?,
             }
             start = end;
@@ -267,7 +458,7 @@ impl<W: World> Warming<'_, W> {
                 Box::pin(recent.more()).await
             };
             match looked {
-                Ok(Some(frames)) => Box::pin(self.bring(frames)).await?,
+                Ok(Some(frames)) => Box::pin(self.bring(frames, None)).await?,
                 Ok(None) => return Ok(()),
                 Err(error) => self.failed(&error)?,
             }
@@ -277,9 +468,17 @@ impl<W: World> Warming<'_, W> {
         Ok(())
     }
 
-    async fn bring(&mut self, frames: Vec<FrameRef>) -> Result<(), Stop> {
-        let lacking = self.lacking(frames);
-        let mut rest = &lacking[..];
+    /// Caches frames up to the byte limit. With `missing`, the others count as cached.
+    async fn bring(
+        &mut self,
+        frames: Vec<FrameRef>,
+        missing: Option<&BTreeSet<FillKey>>,
+    ) -> Result<(), Stop> {
+        let lacking = self.lacking(frames, missing);
+        self.fetch_all(&lacking).await
+    }
+
+    async fn fetch_all(&mut self, mut rest: &[FrameRef]) -> Result<(), Stop> {
         while !rest.is_empty() {
             if let Err(error) = self.fetch_until_failure(&mut rest).await? {
                 self.failed(&error)?;
@@ -297,7 +496,7 @@ impl<W: World> Warming<'_, W> {
         let (has_failed, mut outcome) = (Cell::new(false), Ok(Ok(())));
         let batches = std::iter::from_fn(|| match rest.is_empty() || has_failed.get() {
             true => None,
-            false => rest.split_off(..together(rest)),
+            false => rest.split_off(..batch_len(rest, self.pass.is_sparing)),
         });
         // Queue one batch at a time, so that warm-ups alternate and a cancelled one leaves no waiters.
         let begun = stream::iter(batches).then(async |batch| (batch, self.turn(batch).await));
@@ -317,8 +516,7 @@ impl<W: World> Warming<'_, W> {
     /// Acquires permits for the memory that `batch` needs.
     async fn turn(&self, batch: &[FrameRef]) -> Result<SemaphorePermit<'_>, Stop> {
         self.calm().await?;
-        let opened = &batch[openings(batch).next().unwrap_or_default()];
-        let plain_bytes: u64 = opened.iter().map(|it| it.pages.bytes()).sum();
+        let plain_bytes: u64 = batch.iter().map(|it| it.pages.bytes()).sum();
         let turns = (span_bytes(batch) + plain_bytes)
             .div_ceil(READ_BYTES)
             .clamp(1, READS_MAX as u64);
@@ -330,7 +528,12 @@ impl<W: World> Warming<'_, W> {
     }
 
     /// Returns the uncached frames that fit within the byte limit.
-    fn lacking(&mut self, frames: Vec<FrameRef>) -> Vec<FrameRef> {
+    fn lacking(
+        &mut self,
+        mut frames: Vec<FrameRef>,
+        missing: Option<&BTreeSet<FillKey>>,
+    ) -> Vec<FrameRef> {
+        frames.retain(|it| !self.pass.hot.contains(&key(it)));
         let mut lacking = Vec::new();
         for frame in frames {
             let cost = cost(&frame);
@@ -340,7 +543,11 @@ impl<W: World> Warming<'_, W> {
                 break;
             }
             self.pass.planned += cost;
-            if self.export.frames().keeps(&frame) || self.is_in_log(&frame) {
+            let is_cached = match missing {
+                Some(missing) => !missing.contains(&key(&frame)),
+                None => self.export.frames().keeps(&frame) || self.is_in_log(frame.pages),
+            };
+            if is_cached {
                 self.has(&frame);
             } else {
                 lacking.push(frame);
@@ -349,41 +556,29 @@ impl<W: World> Warming<'_, W> {
         lacking
     }
 
-    fn is_in_log(&self, frame: &FrameRef) -> bool {
-        let known = self.export.known(frame.pages);
+    fn is_in_log(&self, pages: PageRange) -> bool {
+        let known = self.export.known(pages);
         known.iter().all(|(_, known)| *known != Known::Absent)
     }
 
     /// Fetches adjacent frames with one request. The inner error comes from the store.
     async fn fetch(&self, batch: &[FrameRef]) -> Result<Result<(), VolumeError>, Stop> {
-        let span = match Box::pin(self.volume.span(batch)).await {
-            Ok(span) => span,
-            Err(error) => return Ok(Err(error)),
-        };
-        for some in openings(batch).map(|some| &batch[some]) {
-            let opened = Box::pin(self.volume.opened(batch, &span, some)).await;
-            if self.is_over() {
-                return Err(Stop::Over);
-            }
-            let sound = opened.iter().map_while(|it| it.as_ref().ok().cloned());
-            self.keep(some, sound.collect()).await?;
-            if let Some(error) = opened.into_iter().find_map(Result::err) {
-                return Ok(Err(error));
-            }
-        }
-        Ok(Ok(()))
+        let keep = async |frames| Box::pin(self.keep(frames)).await;
+        let (kept, error) = self
+            .export
+            .frames()
+            .prefetch(&self.volume, batch, keep)
+            .await;
+        let cached = batch.iter().filter(|it| self.export.frames().keeps(it));
+        cached.for_each(|it| self.has(it));
+        kept.map(|()| error.map_or(Ok(()), Err))
     }
 
-    /// Caches the first `bytes.len()` frames.
-    async fn keep(&self, frames: &[FrameRef], bytes: Vec<Bytes>) -> Result<(), Stop> {
+    async fn keep(&self, mut new: Vec<(FillKey, Bytes)>) -> Result<(), Stop> {
         let _turn = self.keeping.acquire().await.map_err(|_closed| no_room())?;
-        let (frames, cache) = (&frames[..bytes.len()], &self.context.cache);
-        let is_here = |frame: &FrameRef| self.export.frames().keeps(frame);
-        // A client read may have cached some already.
-        let new = frames.iter().zip(bytes).filter(|(it, _)| !is_here(it));
-        let new: Vec<_> = new
-            .map(|(it, bytes)| (crate::export::read::frames::key(it), bytes))
-            .collect();
+        let cache = &self.context.cache;
+        // Another export may have cached some already.
+        new.retain(|(key, _)| !cache.keeps(*key));
         let mut patience = ROOM_WAIT_MAX;
         let are_kept = cache
             .fill_within(&new, &mut patience, || self.is_over())
@@ -392,10 +587,6 @@ impl<W: World> Warming<'_, W> {
             self.export
                 .count(|io| io.warmed_bytes += bytes.len() as u64);
         }
-        frames
-            .iter()
-            .filter(|it| is_here(it))
-            .for_each(|it| self.has(it));
         match are_kept {
             true => Ok(()),
             false if self.is_over() => Err(Stop::Over),
@@ -425,6 +616,9 @@ impl<W: World> Warming<'_, W> {
 
     fn failed(&mut self, error: &VolumeError) -> Result<(), Stop> {
         self.pass.has_skipped = true;
+        self.warm
+            .has_met_outage
+            .update(|it| it || is_temporary(error));
         if error.is_missing() && self.volume.version() != self.pass.version {
             // The data was relocated after the lookup.
             return Ok(());
@@ -444,17 +638,30 @@ impl<W: World> Warming<'_, W> {
     }
 
     fn has(&self, frame: &FrameRef) {
-        let bytes = &self.export.warm.bytes;
-        bytes.set(bytes.get() + cost(frame));
+        if !self.pass.is_whole {
+            self.warm.bytes.update(|it| it + cost(frame));
+        }
     }
 
     fn bytes_max(&self) -> u64 {
-        self.export.warm.bytes_max.get()
+        self.warm.bytes_max.get()
     }
 
     fn leaves_max(&self) -> u64 {
         self.bytes_max().div_ceil(LEAF_WORTH_BYTES)
     }
+}
+
+/// The number of leading frames that share a request.
+fn batch_len(frames: &[FrameRef], is_sparing: bool) -> usize {
+    let (mut plain, mut stored) = (0, 0);
+    let batch = frames[..together(frames)].iter().take_while(|it| {
+        plain += it.pages.bytes();
+        stored += it.bytes.end.saturating_sub(it.bytes.start);
+        let span = it.bytes.end.saturating_sub(frames[0].bytes.start);
+        plain <= BATCH_BYTES_MAX && (!is_sparing || span <= stored + stored / HOT_GAP_SHARE)
+    });
+    batch.count().max(1)
 }
 
 fn no_room() -> Stop {

@@ -1,51 +1,40 @@
 //! Reads pages missing from the export's log: from the fill cache, a parent's log ([`parent_log`]) or the store.
 //!
-//! Concurrent readers of a frame share one fetch, even across exports ([`InFlightFetches`]), and wait only for that
-//! request. Adjacent frames share a request ([`together`]), but a damaged frame does not fail its neighbours. Fetches
+//! Concurrent readers of a frame share one fetch, even across shards ([`super::in_flight`]), and wait only for that
+//! request. Adjacent frames share a request ([`glidefs_volume::together`]), but a damaged frame does not fail its neighbours. Fetches
 //! queue in the [`FetchScheduler`]; cache hits never do. A fetched frame is cached in the background, best effort, and
 //! served from memory until then. Read-ahead data first waits briefly for its reader.
 //!
 //! The caller handles retries, and [`super::read_ahead`] predicts reads.
 
+mod fetch;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use blockcache::{Cache, CacheError, FillKey, FillRead, PAGE_BYTES, PageRange};
-use bytes::Bytes;
-use futures_util::{StreamExt, stream};
-use glidefs_volume::{
-    Extent, FrameRef, Source, Volume, VolumeError, in_place, openings, span_bytes, together,
-};
-use world::disk::LONG_WRITE_BYTES_MIN;
-use world::race::{First, race};
+use glidefs_volume::{Extent, FrameRef, Source, Volume, VolumeError};
+use world::race::race;
 use world::steps::Steps;
-use world::sync::{Notify, Semaphore, SemaphorePermit};
+use world::sync::Semaphore;
 use world::{Instant, StoreErrorKind, World};
 
 use super::fetch_scheduler::FetchScheduler;
 use super::fork_base::{Base, Lineage};
+use super::in_flight::Flight;
 use super::offline::OfflineReader;
 use super::parent_log;
+use crate::export::context::shard_map::ShardMap;
+use fetch::{FILL_PAGES_MAX, Joined};
 
 /// Lookup attempts per read when the map changes concurrently.
 const LOOKS_MAX: u32 = 8;
-/// Fetched pages per export awaiting a write to the SSD. Any excess is not cached, so the next boot object omits it.
-const FILL_PAGES_MAX: u32 = 8192;
-/// Parts of one response that are verified and decoded concurrently.
-const OPENED_MAX: usize = 2;
-/// Concurrent single-frame fetches after a combined request fails.
-const APART_MAX: usize = 4;
-/// How long a response waits for space in the fill cache.
-const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
-/// The wait for space once the data has been read. Long enough for the flush that a new chunk needs, and short enough
-/// not to slow read-ahead if no space appears.
-const READ_ROOM_WAIT_MAX: Duration = Duration::from_millis(50);
-/// How long read-ahead data stays in memory for a reader that may be waiting for an earlier piece.
-const READER_WAIT_MAX: Duration = Duration::from_millis(100);
+/// How long a miss waits for another shard's download of the boot object.
+const BOOT_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// An export's read path for pages missing from its log.
 #[derive(Debug)]
@@ -59,8 +48,10 @@ pub(crate) struct Frames<W: World> {
     /// Set instead of `volume` for an unpublished fork.
     base: RefCell<Option<Rc<Base<W>>>>,
     /// Frames that are being fetched, or that the fill cache does not have yet.
-    joined: Fetches,
-    flights: Rc<InFlightFetches>,
+    joined: RefCell<BTreeMap<FillKey, Rc<Joined>>>,
+    siblings: ShardMap,
+    /// Another shard's download of the volume's boot object.
+    boot_elsewhere: RefCell<Option<Arc<Flight>>>,
     lineage: Rc<Lineage<W>>,
     turns: Rc<FetchScheduler>,
     /// This export's ID in the fetch scheduler.
@@ -72,29 +63,6 @@ pub(crate) struct Frames<W: World> {
     failure: RefCell<Option<(Instant, VolumeError)>>,
 }
 
-/// Frames requested by any export of the shard and not cached yet. Shared because forks of one image boot together.
-///
-/// Queued fetches are excluded, or a quiet export would wait in a busy export's queue.
-#[derive(Debug, Default)]
-pub(crate) struct InFlightFetches(Fetches);
-
-type Fetches = RefCell<BTreeMap<FillKey, Rc<Joined>>>;
-
-/// The fetch state of one frame, shared by its waiters.
-#[derive(Debug, Default)]
-struct Joined {
-    result: RefCell<Option<Result<Bytes, VolumeError>>>,
-    /// Signals changes to `result` and `is_read`.
-    changed: Notify,
-    /// A reader has reached the end of the frame.
-    is_read: Cell<bool>,
-    /// The pages that readers took from here, which the cache cannot count itself.
-    reads: RefCell<Vec<Range<u32>>>,
-}
-
-/// Adjacent frames fetched by one request, in object order.
-type Span = Vec<(FrameRef, Rc<Joined>)>;
-
 /// The part of a read that lies in one frame.
 #[derive(Clone)]
 pub(crate) struct Piece {
@@ -104,6 +72,13 @@ pub(crate) struct Piece {
 }
 
 impl Piece {
+    /// One result of a lookup. `None` for zeros.
+    pub(crate) fn of((run, source): (PageRange, Source)) -> Option<Self> {
+        match source {
+            Source::Frame { frame, skip } => Some(Self { run, skip, frame }),
+            Source::Zero => None,
+        }
+    }
     fn copy(&self, frame: &[u8], part: &mut [u8]) -> Result<(), VolumeError> {
         let from = index(u64::from(self.skip) * PAGE_BYTES);
         let found = frame.get(from..from + index(self.run.bytes()));
@@ -112,7 +87,7 @@ impl Piece {
     }
 
     /// The page range relative to the frame.
-    fn pages(&self) -> Range<u32> {
+    pub(crate) fn pages(&self) -> Range<u32> {
         self.skip..self.skip + u32::try_from(self.run.pages()).expect("a frame has few pages")
     }
 }
@@ -193,7 +168,8 @@ impl<W: World> Frames<W> {
             volume: RefCell::new(parts.volume.clone()),
             base: RefCell::new(parts.base.clone()),
             joined: RefCell::default(),
-            flights: Rc::clone(&parts.flights),
+            siblings: parts.siblings.clone(),
+            boot_elsewhere: RefCell::default(),
             lineage: Rc::clone(&parts.lineage),
             place: parts.turns.newcomer(),
             turns: Rc::clone(&parts.turns),
@@ -324,6 +300,7 @@ impl<W: World> Frames<W> {
         let lacks = |piece: &mut Piece| !self.is_of_cache(piece);
         let mut lacking: Vec<Piece> = pieces.extract_if(.., lacks).collect();
         if !lacking.is_empty() {
+            Box::pin(self.wait_for_boot_elsewhere()).await;
             Box::pin(parent_log::read(
                 &self.lineage,
                 volume,
@@ -350,8 +327,8 @@ impl<W: World> Frames<W> {
             steps.before(world, part.len()).await;
             fetch.copy(&piece, part).await?;
             // Compare with `whole`: the frame's last pages may be overwritten and so never read.
-            if whole.end >= piece.frame.pages.end && !fetch.is_read.replace(true) {
-                fetch.changed.notify_waiters();
+            if whole.end >= piece.frame.pages.end {
+                fetch.note_read();
             }
         }
         Ok(fetched_pages)
@@ -402,12 +379,37 @@ impl<W: World> Frames<W> {
         rest
     }
 
+    /// Makes misses wait until another shard has cached the boot object.
+    pub(crate) fn follow_boot(&self, download: Arc<Flight>) {
+        self.boot_elsewhere.replace(Some(download));
+    }
+
+    async fn wait_for_boot_elsewhere(&self) {
+        let download = self.boot_elsewhere.borrow().clone();
+        if let Some(download) = download {
+            race(download.wait(), self.world.sleep(BOOT_WAIT_MAX)).await;
+            self.boot_elsewhere.take();
+        }
+    }
+
+    /// Whether a download of the boot object is in progress on any shard.
+    pub(crate) fn is_booting(&self) -> bool {
+        self.follows_boot() || self.volume().is_some_and(|it| it.waking().is_some())
+    }
+
+    fn follows_boot(&self) -> bool {
+        self.boot_elsewhere
+            .borrow()
+            .as_ref()
+            .is_some_and(|it| !it.has_ended())
+    }
+
     /// Like [`Frames::lacks`], for only the piece's pages.
     fn misses(&self, piece: &Piece) -> bool {
         !self.joined.borrow().contains_key(&key(&piece.frame)) && !self.keeps_piece(piece)
     }
 
-    fn keeps_piece(&self, piece: &Piece) -> bool {
+    pub(crate) fn keeps_piece(&self, piece: &Piece) -> bool {
         self.cache.keeps_part(key(&piece.frame), &piece.pages())
     }
 
@@ -415,7 +417,7 @@ impl<W: World> Frames<W> {
     /// being fetched, or a cache hit would wait for the store and fail with it.
     fn is_of_cache(&self, piece: &Piece) -> bool {
         let fetch = self.joined(&piece.frame);
-        fetch.is_none_or(|it| it.result.borrow().is_none()) && self.keeps_piece(piece)
+        fetch.is_none_or(|it| it.is_pending()) && self.keeps_piece(piece)
     }
 
     /// Whether the boot object covers these pages ([`Volume::is_foreseen`]).
@@ -431,12 +433,9 @@ impl<W: World> Frames<W> {
 
     /// The frame to fetch for `run`, unless the pages are local, in flight or covered by the boot object.
     pub(crate) fn wanted(&self, run: PageRange, source: Source) -> Option<FrameRef> {
-        let Source::Frame { frame, skip } = source else {
-            return None;
-        };
-        let piece = Piece { run, skip, frame };
-        let volume = self.volume()?;
+        let (piece, volume) = (Piece::of((run, source))?, self.volume()?);
         let lacks = self.misses(&piece)
+            && !self.follows_boot()
             && !volume.is_inline(&piece.frame)
             && !volume.is_foreseen(run, |_| false);
         (lacks && !parent_log::has(&self.lineage, &volume, &piece)).then_some(piece.frame)
@@ -459,247 +458,6 @@ impl<W: World> Frames<W> {
     fn lacks(&self, frame: &FrameRef) -> bool {
         !self.joined.borrow().contains_key(&key(frame)) && !self.keeps(frame)
     }
-
-    /// Starts demand fetches for `lacking`, which is in object order. Each runs in its own task, so cancelling the
-    /// first reader does not affect the others.
-    fn begin(self: &Rc<Self>, volume: &Volume<W>, mut lacking: &[FrameRef]) {
-        while !lacking.is_empty() {
-            let (near, rest) = lacking.split_at(together(lacking));
-            lacking = rest;
-            let span = self.announce(near.iter().cloned());
-            let (frames, volume) = (Rc::clone(self), volume.clone());
-            self.world.spawn(async move {
-                {
-                    let _turn = frames.turns.turn(frames.place).await;
-                    // Only `joined` and this task hold references, so all readers gave up. Skip the fetch, or the queue
-                    // would grow without bound in a long outage.
-                    if span.iter().all(|(_, it)| Rc::strong_count(it) == 2) {
-                        return frames.forget(&span);
-                    }
-                    Box::pin(frames.fetch(&volume, &span, None)).await;
-                }
-                let pages: u64 = span.iter().map(|(frame, _)| frame.pages.pages()).sum();
-                let pages = u32::try_from(pages).unwrap_or(u32::MAX).min(FILL_PAGES_MAX);
-                if let Ok(_room) = frames.fills.try_acquire_many(pages) {
-                    frames.keep_all(&span).await;
-                }
-                frames.forget(&span);
-            });
-        }
-    }
-
-    /// Pairs each piece with an existing or new fetch. Must not await, because a finished fetch could be removed.
-    fn join(self: &Rc<Self>, volume: &Volume<W>, pieces: Vec<Piece>) -> Vec<(Piece, Rc<Joined>)> {
-        let frames = pieces.iter().map(|piece| &piece.frame);
-        let new = frames.filter(|frame| self.joined(frame).is_none());
-        self.begin(volume, &in_place(new.cloned().collect()));
-        let joined = pieces.into_iter().map(|piece| {
-            let fetch = self.joined(&piece.frame).expect("begun right now");
-            fetch.reads.borrow_mut().push(piece.pages());
-            (piece, fetch)
-        });
-        joined.collect()
-    }
-
-    /// Reads ahead the frames of `near` (in object order) that are still missing. Returns once their memory is freed or
-    /// covered by another limit. The result is the bytes fetched, or `None` if the store failed.
-    pub(crate) async fn bring(
-        self: &Rc<Self>,
-        volume: &Volume<W>,
-        mut near: Vec<FrameRef>,
-    ) -> Option<u64> {
-        // Acquire before `announce`, so that no client read waits in the read-ahead queue.
-        let [_room, asking] = self.turns.ask_ahead(span_bytes(&near)).await;
-        near.retain(|frame| self.lacks(frame));
-        let span = self.announce(near.into_iter());
-        Box::pin(self.fetch(volume, &span, Some(asking))).await;
-        let bytes = span.iter().map(|(frame, fetch)| {
-            let is_here = fetch.bytes().is_some();
-            is_here.then(|| frame.pages.bytes())
-        });
-        let bytes: Option<u64> = bytes.sum();
-        let long = bytes.filter(|bytes| index(*bytes) >= LONG_WRITE_BYTES_MIN);
-        if let Some(room) = long.and_then(|bytes| self.turns.hold_ahead(bytes)) {
-            let frames = Rc::clone(self);
-            self.world.spawn(async move {
-                Box::pin(frames.keep_behind_reader(&span)).await;
-                frames.forget(&span);
-                drop(room);
-            });
-        } else {
-            self.keep_all(&span).await;
-            self.forget(&span);
-        }
-        bytes
-    }
-
-    /// Lets a prompt reader consume the frames from memory, then caches them bypassing the page cache, which would cost
-    /// more than fetching and decoding them. If the reader is late, caches them normally.
-    async fn keep_behind_reader(&self, span: &Span) {
-        let read = async {
-            for (_, fetch) in span {
-                fetch.read().await;
-            }
-        };
-        if let First::Right(()) = race(read, self.world.sleep(READER_WAIT_MAX)).await {
-            return self.keep_all(span).await;
-        }
-        self.cache
-            .fill_together(&fetched(span), ROOM_WAIT_MAX)
-            .await;
-    }
-
-    /// Registers frames as being fetched, so that other readers wait for them.
-    fn announce(&self, near: impl Iterator<Item = FrameRef>) -> Span {
-        let mut joined = self.joined.borrow_mut();
-        let span = near.map(|frame| {
-            let fetch = Rc::<Joined>::default();
-            let before = joined.insert(key(&frame), Rc::clone(&fetch));
-            assert!(before.is_none(), "a frame is fetched once at a time");
-            (frame, fetch)
-        });
-        span.collect()
-    }
-
-    /// Delivers each frame to its waiters, from another export's request if one is in flight, or else from a new one.
-    async fn fetch(&self, volume: &Volume<W>, span: &Span, asking: Option<SemaphorePermit<'_>>) {
-        let (mut own, mut others) = (Span::new(), Vec::new());
-        for it in span {
-            match self.flights.0.borrow_mut().entry(key(&it.0)) {
-                Entry::Occupied(other) => others.push((it, Rc::clone(other.get()))),
-                Entry::Vacant(place) => {
-                    place.insert(Rc::clone(&it.1));
-                    own.push(it.clone());
-                }
-            }
-        }
-        let follow = async |(it, other): (&(FrameRef, _), Rc<Joined>)| {
-            // Store errors apply to every export. Other errors may concern, and name, that export's keys or root.
-            if let result @ (Ok(_) | Err(VolumeError::Store(_))) = other.wait().await {
-                self.finish(it, result);
-            }
-        };
-        let followed = stream::iter(others).for_each_concurrent(None, follow);
-        futures_util::join!(self.ask(volume, &own, asking), followed);
-        let left = span.iter().filter(|(_, it)| it.result.borrow().is_none());
-        self.ask(volume, &left.cloned().collect(), None).await;
-    }
-
-    /// Fetches adjacent frames with one request. Holds `asking` until the response arrives.
-    async fn ask(&self, volume: &Volume<W>, span: &Span, asking: Option<SemaphorePermit<'_>>) {
-        if span.is_empty() {
-            return;
-        }
-        let near: Vec<FrameRef> = span.iter().map(|(frame, _)| frame.clone()).collect();
-        let stored = volume.span(&near).await;
-        drop(asking);
-        match &stored {
-            Ok(stored) => {
-                let open = async |some: Range<usize>| {
-                    let opened = volume.opened(&near, stored, &near[some.clone()]).await;
-                    for (it, result) in span[some].iter().zip(opened) {
-                        self.finish(it, result);
-                    }
-                };
-                let parts = stream::iter(openings(&near));
-                parts.for_each_concurrent(OPENED_MAX, open).await;
-            }
-            // A truncated object has lost only its last frames.
-            Err(VolumeError::Damaged { .. }) if near.len() > 1 => {
-                let fetch = async |it: &(FrameRef, _)| self.finish(it, volume.fetch(&it.0).await);
-                stream::iter(span)
-                    .for_each_concurrent(APART_MAX, fetch)
-                    .await;
-            }
-            Err(error) => span
-                .iter()
-                .for_each(|it| self.finish(it, Err(error.clone()))),
-        }
-    }
-
-    fn finish(&self, it: &(FrameRef, Rc<Joined>), result: Result<Bytes, VolumeError>) {
-        self.note(result.as_ref().err());
-        if result.is_err() {
-            // Let the next read retry.
-            self.forget(std::slice::from_ref(it));
-        }
-        it.1.finish(result);
-    }
-
-    /// Records the outcome for queued readers ([`Frames::failure_since`]).
-    fn note(&self, failure: Option<&VolumeError>) {
-        let failure = failure.filter(|error| is_temporary(error));
-        let failure = failure.map(|error| (self.world.now(), error.clone()));
-        self.failure.replace(failure);
-    }
-
-    /// Writes fetched frames to the fill cache. They stay in memory while space is freed: up to [`ROOM_WAIT_MAX`] in
-    /// total, or [`READ_ROOM_WAIT_MAX`] once fully read.
-    async fn keep_all(&self, span: &Span) {
-        let mut patience = ROOM_WAIT_MAX;
-        let is_read = || {
-            span.iter()
-                .all(|(frame, it)| it.is_read.get() || self.keeps(frame))
-        };
-        let late = self.world.now() + READ_ROOM_WAIT_MAX;
-        let gives_up = || self.world.now() >= late && is_read();
-        self.cache
-            .fill_within(&fetched(span), &mut patience, gives_up)
-            .await;
-    }
-
-    /// Unregisters these fetches. A failed one was removed earlier, and its key may now belong to a retry.
-    fn forget(&self, span: &[(FrameRef, Rc<Joined>)]) {
-        for (frame, fetch) in span {
-            fetch
-                .reads
-                .take()
-                .iter()
-                .for_each(|pages| self.cache.note_read(key(frame), pages));
-        }
-        for mut fetches in [&self.joined, &self.flights.0].map(RefCell::borrow_mut) {
-            for (frame, fetch) in span {
-                let key = key(frame);
-                if fetches.get(&key).is_some_and(|it| Rc::ptr_eq(it, fetch)) {
-                    fetches.remove(&key);
-                }
-            }
-        }
-    }
-}
-
-impl Joined {
-    fn finish(&self, result: Result<Bytes, VolumeError>) {
-        *self.result.borrow_mut() = Some(result);
-        self.changed.notify_waiters();
-    }
-
-    /// `None` if the fetch is pending or failed.
-    fn bytes(&self) -> Option<Bytes> {
-        self.result.borrow().clone()?.ok()
-    }
-
-    async fn wait(&self) -> Result<Bytes, VolumeError> {
-        loop {
-            // Register before checking, to avoid a lost wakeup.
-            let done = self.changed.notified();
-            if let Some(result) = self.result.borrow().clone() {
-                return result;
-            }
-            done.await;
-        }
-    }
-
-    async fn copy(&self, piece: &Piece, part: &mut [u8]) -> Result<(), VolumeError> {
-        piece.copy(&self.wait().await?, part)
-    }
-
-    /// Waits until a reader reaches the end of the frame.
-    async fn read(&self) {
-        while !self.is_read.get() {
-            self.changed.notified().await;
-        }
-    }
 }
 
 async fn read_inline<W: World>(
@@ -716,14 +474,6 @@ async fn read_inline<W: World>(
         piece.copy(&frame, &mut out[place(whole, piece.run)])?;
     }
     Ok(())
-}
-
-/// The successfully fetched frames, as fill cache entries.
-fn fetched(span: &Span) -> Vec<(FillKey, Bytes)> {
-    let frames = span.iter();
-    frames
-        .filter_map(|(frame, fetch)| Some((key(frame), fetch.bytes()?)))
-        .collect()
 }
 
 pub(crate) fn key(frame: &FrameRef) -> FillKey {

@@ -3,17 +3,37 @@
 //! The log indexes pages by volume and address, but forks and snapshots look them up by frame. Without this module a
 //! fork of a local guest would turn cold when published, although its data is on this node. A logged page matches a
 //! frame if, at one instant, it is published and the parent's map points to that frame. Only parents open for writing
-//! on this shard are used.
+//! are used. One on another shard sends whole frames on request, which are then cached like fetched ones.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
 
 use blockcache::{Id, Known, PageRange};
-use glidefs_volume::Volume;
+use bytes::Bytes;
+use glidefs_volume::{FrameRef, Volume};
 use world::World;
+use world::race::{First, race};
+use world::sync::{channel, oneshot};
 
 use super::fork_base::Lineage;
-use super::frames::Piece;
+use super::frames::{Piece, index};
+use crate::export::context::ShardContext;
+use crate::export::context::shard_map::ShardMap;
 use crate::export::{Export, Role};
+
+/// Requests queued for one shard. When it has more, the frames come from the store.
+const REQUESTS_MAX: usize = 256;
+/// A stalled shard delays another's read for at most this long.
+const SIBLING_WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// Asks another shard for frames that one of its volumes wrote.
+#[derive(Debug)]
+pub(crate) struct FramesRequest {
+    parent: Id,
+    frames: Vec<FrameRef>,
+    reply: oneshot::Sender<Vec<Option<Bytes>>>,
+}
 
 /// Reads the pieces found in parents' logs into `out`, which covers `whole`, and removes them from `pieces`. `pieces`
 /// must be sorted by address.
@@ -48,7 +68,7 @@ pub(crate) fn has<W: World>(lineage: &Lineage<W>, volume: &Volume<W>, piece: &Pi
 
 /// Whether the parent's log has the pages and its map points to the same frame. Checks only the in-memory map: a fork
 /// must not wait for the store twice, or in its parent's queue.
-fn is_of<W: World>(parent: &Export<W>, piece: &Piece) -> bool {
+pub(crate) fn is_of<W: World>(parent: &Export<W>, piece: &Piece) -> bool {
     let is_here = parent.role() == Role::ReadWrite
         && parent
             .known(piece.run)
@@ -66,4 +86,70 @@ fn is_of<W: World>(parent: &Export<W>, piece: &Piece) -> bool {
         parent.frames().expect_lookup(piece.run);
     }
     is_known && is_same
+}
+
+/// Reads pages from an export's log, if they are all there and published. The lookup precedes the first await.
+pub(crate) async fn published<W: World>(export: &Export<W>, pages: PageRange) -> Option<Bytes> {
+    let mut data = vec![0; index(pages.bytes())];
+    let read = Box::pin(
+        export
+            .local()?
+            .read_published(vec![pages], pages, &mut data),
+    )
+    .await;
+    (!read.is_empty()).then(|| data.into())
+}
+
+/// The data of each of these frames of one segment, as far as a parent on another shard has it.
+pub(crate) async fn ask_sibling<W: World>(
+    world: &W,
+    siblings: &ShardMap,
+    volume: &Volume<W>,
+    frames: &[FrameRef],
+) -> Option<Vec<Option<Bytes>>> {
+    let shard = siblings.known_elsewhere(&volume.maker_name(frames.first()?)?)?;
+    let (reply, data) = oneshot::channel();
+    let request = FramesRequest {
+        parent: volume.maker_of(&frames[0]),
+        frames: frames.to_vec(),
+        reply,
+    };
+    siblings.shared().logs[shard]
+        .get()?
+        .try_send(request)
+        .ok()?;
+    match race(data, world.sleep(SIBLING_WAIT_MAX)).await {
+        First::Left(data) => data.ok(),
+        First::Right(()) => None,
+    }
+}
+
+/// Starts answering [`ask_sibling`].
+pub(crate) fn serve_siblings<W: World>(context: &ShardContext<W>) {
+    let ((requests, mut queue), logs) = (channel(REQUESTS_MAX), &context.siblings.shared().logs);
+    if logs.len() == 1 || logs[context.siblings.own()].set(requests).is_err() {
+        return;
+    }
+    let (world, lineage) = (context.world.clone(), Rc::clone(&context.lineage));
+    context.world.spawn(async move {
+        while let Some(request) = queue.recv().await {
+            if let Some(parent) = lineage.writer(request.parent) {
+                world.spawn(answer(parent, request));
+            }
+        }
+    });
+}
+
+async fn answer<W: World>(parent: Rc<Export<W>>, request: FramesRequest) {
+    let mut data = Vec::with_capacity(request.frames.len());
+    for frame in request.frames {
+        let (run, skip) = (frame.pages, 0);
+        data.push(match is_of(&parent, &Piece { run, skip, frame }) {
+            true => published(&parent, run).await,
+            false => None,
+        });
+        parent.world().yield_now().await;
+    }
+    // The other shard may have stopped waiting.
+    drop(request.reply.send(data));
 }

@@ -564,29 +564,34 @@ fn a_start_in_an_outage_goes_on_with_all_members() {
 /// What is wrong with one of them is wrong with all: none is served for ever beside what cannot be read.
 #[test]
 fn a_group_resumed_in_an_outage_ends_if_one_member_is_not_readable_afterwards() {
-    simulate(11, |sim| async move {
-        let a = start(&sim, "a").await;
-        make(&a).await;
-        let disks = both(&a).await;
-        commit(&disks, 1).await;
-        a.drain(LOG).await;
-        a.kill();
-        sim.set_store_outage(None, true);
-        let a = start(&sim, "a").await;
-        let disks = both(&a).await;
-        // Not of the member that is asked for: the first by name.
-        let folder = format!("nbd/{LOG}/seg/");
-        for key in sim.keys().iter().filter(|key| key.starts_with(&folder)) {
-            let zeros = Bytes::from(vec![0; 1 << 16]);
-            assert!(sim.corrupt(key, &Corruption::Replace(zeros)));
-        }
-        sim.set_store_outage(None, false);
-        sim.sleep(Duration::from_secs(300)).await;
-        for device in &disks {
-            let late = device.write(0, Bytes::from(vec![9; 4096]), Fua::No).await;
-            assert_eq!(late, Err(IoError::Io));
-        }
-    });
+    // The damage is noticed only if the segment's index did not reach the cache before the crash.
+    let has_ended = |seed, damaged: &'static str| {
+        simulate(seed, |sim| async move {
+            let a = start(&sim, "a").await;
+            make(&a).await;
+            let disks = both(&a).await;
+            commit(&disks, 1).await;
+            a.drain(LOG).await;
+            a.kill();
+            sim.set_store_outage(None, true);
+            let a = start(&sim, "a").await;
+            let disks = both(&a).await;
+            let folder = format!("nbd/{damaged}/seg/");
+            for key in sim.keys().iter().filter(|key| key.starts_with(&folder)) {
+                let zeros = Bytes::from(vec![0; 1 << 16]);
+                assert!(sim.corrupt(key, &Corruption::Replace(zeros)));
+            }
+            sim.set_store_outage(None, false);
+            sim.sleep(Duration::from_secs(300)).await;
+            let late = |at: usize| disks[at].write(0, Bytes::from(vec![9; 4096]), Fua::No);
+            let (log, data) = (late(0).await, late(1).await);
+            assert_eq!(log, data, "seed {seed}");
+            log == Err(IoError::Io)
+        })
+    };
+    for damaged in [LOG, DATA] {
+        assert!((11..23).any(|seed| has_ended(seed, damaged)), "{damaged}");
+    }
 }
 
 /// Who opens one while somebody opens another waits for the same open.
@@ -826,12 +831,13 @@ fn a_fork_of_a_member_is_in_the_store_and_in_nobodys_way_after_a_kill() {
     });
 }
 
-/// A take is noted in the log for one member after the other. A start in an outage that finds one of them alone does not take
-/// it for a volume that is in no group.
+/// A crash can separate the members' records of a take, and did so regularly up to 0.4.0. A start in an outage that finds one
+/// member alone does not take it for a volume that is in no group.
 #[test]
 fn a_member_that_is_resumed_alone_has_no_fork_that_waits_in_the_log() {
     let alone = Rc::new(std::cell::Cell::new(0));
-    for fuse in 0..120 {
+    let torn = [(1000, Some(LOG)), (1001, Some(DATA))];
+    for (fuse, unrecorded) in (0..120).map(|it| (it, None)).chain(torn) {
         let found = Rc::clone(&alone);
         simulate(fuse, |sim| async move {
             let a = start(&sim, "a").await;
@@ -845,6 +851,15 @@ fn a_member_that_is_resumed_alone_has_no_fork_that_waits_in_the_log() {
             });
             sim.sleep(Duration::from_secs(5)).await;
             sim.crash(host, Crash::Process);
+            if let Some(name) = unrecorded {
+                let world = sim.process(host);
+                let cache = blockcache::Cache::open(world.clone(), config("b", None, 0).cache);
+                let cache = Box::pin(cache).await.expect("opens");
+                let volume = cache.volumes().into_iter().find(|it| it.name == name);
+                let forgotten = cache.forget(volume.expect("it was taken").id).await;
+                forgotten.expect("durable");
+                sim.crash(host, Crash::Process);
+            }
             sim.set_store_outage(None, true);
             let b = start(&sim, "b").await;
             let seen = [b.try_connect(LOG).await, b.try_connect(DATA).await];
@@ -862,7 +877,7 @@ fn a_member_that_is_resumed_alone_has_no_fork_that_waits_in_the_log() {
             assert!(made.is_err(), "fuse {fuse}: {made:?}");
         });
     }
-    assert!(alone.get() > 0, "one is never resumed alone");
+    assert!(alone.get() >= 2, "one is never resumed alone");
 }
 
 /// The log lets go of an export before the store is told; whatever of that was interrupted, nobody else has it.

@@ -151,7 +151,7 @@ fn a_fork_takes_four_round_trips_at_any_depth() {
 }
 
 #[test]
-fn reopening_a_volume_or_its_snapshot_reads_only_the_root() {
+fn reopening_a_volume_or_its_snapshot_reads_no_map() {
     simulate(1, |sim| async move {
         let node = start(&sim, "a").await;
         for page_no in 0..45 {
@@ -162,14 +162,15 @@ fn reopening_a_volume_or_its_snapshot_reads_only_the_root() {
         sim.sleep(Duration::from_secs(120)).await;
         assert_eq!(node.get("vm").await.role, "closed");
         let mut open = Vec::new();
-        // A new reader reads the root again after its pin.
-        for (name, gets) in [("vm", 1), ("vm@s", 2), ("vm@s", 1)] {
+        // An owner reads its hint in the background. A new reader reads the root again after its pin.
+        for (name, gets) in [("vm", 2), ("vm@s", 2), ("vm@s", 1)] {
             let before = sim.store_stats().gets;
             open.push(
                 node.connect_as(name, &Peer::Process { pid: 99, uid: 0 })
                     .await
                     .unwrap(),
             );
+            sim.sleep(Duration::from_secs(1)).await;
             assert_eq!(sim.store_stats().gets - before, gets, "{name}");
         }
     });

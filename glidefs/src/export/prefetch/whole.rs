@@ -1,0 +1,78 @@
+//! Reserves cache space for the volumes that are cached whole.
+//!
+//! A volume reserves its full size while it is open, because its client may fill it at any time. All such volumes
+//! together get half of the server's cache. The rest is for unpublished writes, other volumes, and the free space that
+//! eviction needs.
+
+#![expect(
+    clippy::disallowed_types,
+    reason = "shards are threads; locked when a volume opens, grows or closes"
+)]
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use blockcache::Id;
+
+/// The reservations of a server, by volume.
+#[derive(Debug, Default)]
+pub(crate) struct Reservations(Mutex<BTreeMap<Id, Weak<u64>>>);
+
+/// Holds this many bytes until it is dropped or replaced.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    _bytes: Arc<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "cannot be cached whole: it needs {} MiB, and this node has {} MiB left for such volumes, which share half of its cache; raise `cache.disk_size_gb`, or use another node",
+    needed.div_ceil(1 << 20),
+    left >> 20
+)]
+pub(crate) struct NoRoom {
+    needed: u64,
+    left: u64,
+}
+
+impl Reservations {
+    /// On success, the volume's earlier reservation no longer counts.
+    pub(crate) fn reserve(
+        &self,
+        volume: Id,
+        needed: u64,
+        cache_bytes: u64,
+    ) -> Result<Reservation, NoRoom> {
+        // A panic on any shard ends the process.
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, bytes| bytes.strong_count() > 0);
+        let others = all.iter().filter(|(id, _)| **id != volume);
+        let taken: u64 = others
+            .filter_map(|(_, it)| it.upgrade())
+            .map(|it| *it)
+            .sum();
+        let left = (cache_bytes / 2).saturating_sub(taken);
+        if needed > left {
+            return Err(NoRoom { needed, left });
+        }
+        let bytes = Arc::new(needed);
+        all.insert(volume, Arc::downgrade(&bytes));
+        Ok(Reservation { _bytes: bytes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_share_half_of_the_cache_until_they_close() {
+        let all = Reservations::default();
+        let reserve = |volume, bytes| all.reserve(Id([volume; 16]), bytes, 200);
+        let (_small, grown) = (reserve(1, 40).unwrap(), reserve(1, 70).unwrap());
+        let (needed, left) = (31, 30);
+        assert_eq!(reserve(2, needed).unwrap_err(), NoRoom { needed, left });
+        drop(grown);
+        assert!(reserve(2, 100).is_ok());
+    }
+}

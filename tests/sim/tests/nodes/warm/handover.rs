@@ -1,0 +1,109 @@
+//! The store requests that a migration's pause waits for do not depend on the number of disks.
+
+use glidefs::control::{FormGroupDocument, GroupRequest};
+use world::sim::{SimConfig, Spread};
+
+use super::*;
+
+const ROUND_TRIP: Duration = Duration::from_secs(1);
+
+async fn disks(node: &Node, count: usize) -> Vec<String> {
+    let names = Vec::from_iter((0..count).map(|it| format!("disk-{it}")));
+    for name in &names {
+        drop(node.fill(name, 1).await);
+    }
+    if count > 1 {
+        let wanted = FormGroupDocument {
+            name: "vm".to_owned(),
+            members: names.clone(),
+            request_id: None,
+        };
+        let request = |reply| Request::Group(GroupRequest::Form(wanted, reply));
+        node.control.ask(request).await.unwrap();
+        seconds(&node.sim, 1000).await;
+    }
+    names
+}
+
+/// Migrates a VM with this many disks, and returns the round trips of its pause.
+async fn pause(sim: Sim, count: usize, is_writing: bool) -> u64 {
+    let (source, target) = (start(&sim, "a", 256).await, start(&sim, "b", 256).await);
+    let (names, mut old, mut new) = (disks(&source, count).await, Vec::new(), Vec::new());
+    for name in &names {
+        old.push(source.connect(name).await);
+    }
+    for name in &names {
+        target.prepare(name).await.unwrap();
+        new.push(target.connect(name).await);
+    }
+    for device in old.iter().filter(|_| is_writing) {
+        write(device, 0..64, 2).await;
+    }
+    let paused = sim.now();
+    source.ask(&names[0], Request::DrainOnly).await.unwrap();
+    target.promote(&names[0], 1).await;
+    let round_trips = (sim.now() - paused).as_secs() / ROUND_TRIP.as_secs();
+    for (name, device) in names.iter().zip(&new) {
+        assert_eq!(target.get(name).await.generation, 1);
+        read(device, 0..64, 1 + u64::from(is_writing)).await;
+        write(device, 64..65, 3).await;
+    }
+    target.drain(&names[0]).await;
+    let reader = start(&sim, "c", 256).await.connect(&names[count - 1]).await;
+    read(&reader, 64..65, 3).await;
+    read(&reader, 65..256, 1).await;
+    round_trips
+}
+
+#[test]
+fn a_pause_takes_two_round_trips_when_idle_and_four_when_writing() {
+    let mut config = SimConfig::default();
+    config.delays.store = Spread::micros(500_000, 500_000);
+    for count in [1, 4, 16] {
+        let round_trips = [false, true].map(|is_writing| {
+            // The simulation makes some requests much slower, so the fastest run shows the dependencies.
+            let runs = (0..12).map(|seed| {
+                let run = Sim::simulate(seed, config.clone(), |sim| pause(sim, count, is_writing));
+                run.unwrap_or_else(|stuck| panic!("{stuck}")).0
+            });
+            runs.min()
+        });
+        assert_eq!(round_trips, [Some(2), Some(4)], "{count} disks");
+    }
+}
+
+/// The promote takes the volume while its map loads.
+#[test]
+fn a_promote_whose_map_is_unreadable_serves_nothing_and_can_be_repeated() {
+    simulate(1, |sim| async move {
+        let (source, target) = (start(&sim, "a", 256).await, start(&sim, "b", 256).await);
+        let device = source.fill("db", 1).await;
+        target.prepare("db").await.unwrap();
+        let (new, known) = (target.connect("db").await, sim.keys());
+        write(&device, 0..256, 2).await;
+        source.drain("db").await;
+        let saved = sim.objects();
+        let newest = Vec::from_iter(saved.keys().filter(|it| !known.contains(it)));
+        newest
+            .iter()
+            .for_each(|key| assert!(sim.delete_object(key)));
+
+        let how = PromoteDocument {
+            generation: Some(1),
+            ..PromoteDocument::default()
+        };
+        let promoted = target.ask("db", |name, reply| Request::Promote(name, how, reply));
+        promoted.await.unwrap_err();
+        assert_ne!(target.get("db").await.role, "read-write");
+
+        let mut repaired = sim.objects();
+        repaired.extend(
+            newest
+                .into_iter()
+                .map(|key| (key.clone(), saved[key].clone())),
+        );
+        sim.restore_objects(&repaired);
+        target.promote("db", 1).await;
+        read(&new, 0..256, 2).await;
+    });
+}
