@@ -104,6 +104,9 @@ pub struct VmSettings {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub listen_on: BTreeMap<String, std::net::IpAddr>,
+    /// The VM's node keeps all data of its disks cached, so that reads do not wait for the object store.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub cache_whole: bool,
     /// Only for the template of a deployment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub autoscale: Option<Box<crate::deployment::Autoscale>>,

@@ -194,6 +194,9 @@ pub struct VmStatus {
     /// The class that was chosen for its disks, as a user writes it. `settings` has `durable` as `replicated` with the pool `store`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_class: Option<Box<str>>,
+    /// Disk data that the target of the current migration has cached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warmed_bytes: Option<u64>,
 }
 
 impl From<VmDocument> for VmStatus {
@@ -204,6 +207,7 @@ impl From<VmDocument> for VmStatus {
             salvage: Vec::new(),
             warnings: Vec::new(),
             workload: None,
+            warmed_bytes: None,
         }
     }
 }

@@ -476,6 +476,8 @@ pub(crate) struct WrittenVm {
     #[serde(default)]
     #[schema(value_type = BTreeMap<String, String>)]
     listen_on: BTreeMap<String, std::net::IpAddr>,
+    #[serde(default)]
+    cache_whole: bool,
     autoscale: Option<Box<crate::deployment::Autoscale>>,
 }
 
@@ -628,6 +630,7 @@ impl TryFrom<WrittenVm> for VmDefinition {
             devices: written.devices,
             secret_files: written.secret_files,
             listen_on: written.listen_on,
+            cache_whole: written.cache_whole,
             autoscale: written.autoscale,
         });
         let definition = Self { spec, settings };

@@ -8,5 +8,5 @@ mod plan;
 mod vm;
 
 pub use cluster::{Done, Event, Invitation, LastKnown, NodeDocument, Role};
-pub use plan::{Plan, Verdict, WhyNot};
+pub use plan::{Plan, PlanDetails, Verdict, WhyNot};
 pub use vm::{Phase, Snapshot, VmActivity, VmDocument, Wanted};

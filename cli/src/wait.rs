@@ -4,13 +4,14 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use blixard_api::definition::Health;
+use blixard_api::failover::VmStatus;
 use blixard_api::model::Name;
 use blixard_api::resources::VmDocument;
 use blixard_api::resources::{Phase, Wanted};
 use clap::Args;
 use indicatif::ProgressBar;
 
-use crate::vm::{look, phase};
+use crate::vm::{look_as, phase};
 use crate::{Context, Ended, Failure, LOOK_EVERY, input, output};
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -135,8 +136,8 @@ async fn poll(
 ) -> Result<Option<VmDocument>, Failure> {
     let mut after = None;
     loop {
-        let vm = match look(context, name, after).await {
-            Ok(vm) => vm,
+        let (warmed_bytes, vm) = match look_as::<VmStatus>(context, name, after).await {
+            Ok(status) => (status.warmed_bytes, status.vm),
             Err(error) if error.is_absent() && goal == Goal::State(Wanted::Deleted) => {
                 return Ok(None);
             }
@@ -177,7 +178,16 @@ async fn poll(
                     indicatif::HumanBytes(bytes)
                 ),
             ),
-            None => progress.show(name, format!("{phase}{target}{why}")),
+            None => match warmed_bytes {
+                Some(bytes) => progress.update(
+                    name,
+                    format!(
+                        "{phase}{target}, {} of disk data cached there",
+                        indicatif::HumanBytes(bytes)
+                    ),
+                ),
+                None => progress.show(name, format!("{phase}{target}{why}")),
+            },
         }
         // The progress of a migration is not in the cluster's state, so a long poll would miss it.
         after = Some(vm.changed).filter(|_| !is_migrating);

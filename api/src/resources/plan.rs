@@ -52,6 +52,30 @@ pub enum WhyNot {
     Memory { wanted: u64, free: u64 },
 }
 
+/// A [`Plan`], and how much of the VM's hot data each node has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PlanDetails {
+    #[serde(flatten)]
+    pub plan: Plan,
+    /// The estimated size of the pages that the VM reads repeatedly.
+    #[serde(default)]
+    pub hot_bytes: u64,
+    /// The share of those pages in the cache of each node that reports on the VM.
+    #[serde(default)]
+    pub hot_cached_percent: std::collections::BTreeMap<Name, u64>,
+}
+
+impl From<Plan> for PlanDetails {
+    fn from(plan: Plan) -> Self {
+        Self {
+            plan,
+            hot_bytes: 0,
+            hot_cached_percent: Default::default(),
+        }
+    }
+}
+
 impl Plan {
     /// The best eligible node.
     pub fn chosen(&self) -> Option<&Verdict> {

@@ -14,7 +14,7 @@ use blixard_api::failover::VmStatus;
 use blixard_api::model::Name;
 
 use blixard_api::resource::Namespaced;
-use blixard_api::resources::Plan;
+use blixard_api::resources::PlanDetails;
 use blixard_api::resources::VmDocument;
 use blixard_api::resources::{Done, Phase, Wanted};
 use clap::{Args, Subcommand};
@@ -450,11 +450,19 @@ pub(crate) async fn plan(context: &Context, name: &Name) -> Ended {
     Ok(())
 }
 
-fn print_plan(context: &Context, plan: &Plan) {
+fn print_plan(context: &Context, details: &PlanDetails) {
     if context.json {
-        return output::json(plan);
+        return output::json(details);
     }
-    let mut table = Table::new(&["NODE", "CACHED", "CPUS FREE", "MEMORY MB FREE", "VERDICT"]);
+    let plan = &details.plan;
+    let mut table = Table::new(&[
+        "NODE",
+        "CACHED",
+        "CPUS FREE",
+        "MEMORY MB FREE",
+        "HOT CACHED",
+        "VERDICT",
+    ]);
     let chosen = plan.chosen().map(|it| it.node);
     for node in &plan.nodes {
         let verdict = match &node.why_not {
@@ -471,10 +479,17 @@ fn print_plan(context: &Context, plan: &Plan) {
             cached,
             node.free.cpus.to_string(),
             node.free.memory_mb.to_string(),
+            hot_text(details, &node.name).unwrap_or_else(|| "-".to_owned()),
             verdict,
         ]);
     }
     table.print();
+}
+
+/// How much of a VM's hot data a node has cached, if the VM has any.
+fn hot_text(details: &PlanDetails, node: &Name) -> Option<String> {
+    let percent = details.hot_cached_percent.get(node).copied().unwrap_or(0);
+    (details.hot_bytes > 0).then(|| format!("{percent}% of {}", HumanBytes(details.hot_bytes)))
 }
 
 pub(crate) async fn list(context: &Context, name: Option<&Name>, watch: bool) -> Ended {
@@ -510,7 +525,21 @@ pub(crate) async fn describe(context: &Context, name: &Name) -> Ended {
             &toml::to_string_pretty(&shown)
                 .map_err(|error| Failure::refused(format!("{error}; use --json")))?,
         );
-        events::list(&context.within(vm.value.namespace.clone()), Some(name)).await?;
+        let context = &context.within(vm.value.namespace.clone());
+        // Without a quorum there is no plan.
+        if let Some(node) = shown
+            .node
+            .as_ref()
+            .or(shown.warm_on.as_ref())
+            .filter(|_| vm.unreachable.is_empty())
+            && let Ok(plan) = context
+                .ask(Method::GET, &format!("/v1/vms/{name}/plan"), None)
+                .await
+            && let Some(text) = hot_text(&plan, node)
+        {
+            output::line(&format!("# Hot data cached on {node}: {text}\n"));
+        }
+        events::list(context, Some(name)).await?;
     }
     vm.finish()
 }
@@ -579,6 +608,15 @@ pub(crate) async fn look(
     name: &Name,
     after: Option<u64>,
 ) -> Result<VmDocument, ClientError> {
+    look_as(context, name, after).await
+}
+
+/// Like [`look`], for any type that the VM's status has the fields of.
+pub(crate) async fn look_as<T: serde::de::DeserializeOwned>(
+    context: &Context,
+    name: &Name,
+    after: Option<u64>,
+) -> Result<T, ClientError> {
     let after = after.map_or_else(String::new, |it| format!("?after={it}"));
     context
         .node

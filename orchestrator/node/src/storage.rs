@@ -46,10 +46,28 @@ pub struct ExistingDisk {
     pub size_gb: f64,
 }
 
+/// How far a node has loaded prepared disks into its cache.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
+#[non_exhaustive]
+pub struct WarmProgress {
+    pub bytes: u64,
+    pub is_running: bool,
+}
+
 /// A storage driver. Every operation is safe to retry.
 pub trait Storage {
     /// Takes ownership of a disk, fencing any owner with a lower generation. Returns the disk's current cut.
     async fn open(&self, disk: &Name, generation: Generation) -> Result<Option<u64>, DiskError>;
+
+    /// Like [`Self::open`], right after `first` was opened. That may have taken this disk too.
+    async fn open_after(
+        &self,
+        _first: &Name,
+        disk: &Name,
+        generation: Generation,
+    ) -> Result<Option<u64>, DiskError> {
+        self.open(disk, generation).await
+    }
 
     /// The current cut of an open disk, or `None` if it has unpublished writes. Equal cuts have equal content.
     async fn cut(&self, disk: &Name) -> Result<Option<u64>, DiskError>;
@@ -65,6 +83,26 @@ pub trait Storage {
 
     /// Opens a disk that another node owns, for an incoming migration. Writes block until [`Storage::open`].
     async fn prepare(&self, disk: &Name) -> Result<(), DiskError>;
+
+    /// Starts to prefetch a prepared disk's hot data, as its owner last stored it.
+    async fn warm_up(&self, _disk: &Name) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// The progress of [`Self::warm_up`].
+    async fn warm_progress(&self, _disk: &Name) -> Result<WarmProgress, DiskError> {
+        Ok(WarmProgress::default())
+    }
+
+    /// Sets whether an open disk is kept in the cache whole. Fails if this node's cache is too small for that.
+    async fn set_cached_whole(&self, _disk: &Name, _is_whole: bool) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// Drains the disk, and stores which of its pages another node should prefetch.
+    async fn store_hints(&self, _disk: &Name) -> Result<(), DiskError> {
+        Ok(())
+    }
 
     /// Closes a disk that is only prepared. A disk in any other state is left as it is.
     async fn cancel_prepare(&self, _disk: &Name) -> Result<(), DiskError> {

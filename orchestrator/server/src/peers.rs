@@ -16,6 +16,8 @@ use super::{Reply, upgrade};
 use orchestrator_cluster::identity::Identity;
 use orchestrator_cluster::peer_listener::Routes;
 use orchestrator_cluster::raft::{Cluster, Place};
+use orchestrator_node::agent::migration::WarmStep;
+use orchestrator_node::storage::WarmProgress;
 use orchestrator_service::{ApiError, Node, VmBackup};
 use orchestrator_state::{Entry, Outcome};
 
@@ -35,6 +37,7 @@ pub fn routes(node: &Node) -> Routes {
             get(tunnel_udp),
         )
         .route("/cluster/take/{name}/{generation}", post(take))
+        .route("/cluster/warm/{name}/{generation}", post(warm))
         .route(
             "/cluster/warmth",
             post(
@@ -141,7 +144,7 @@ async fn cache_report(
 async fn plan(
     State(cluster): State<Cluster>,
     Json(vm): Json<orchestrator_state::Vm>,
-) -> Json<blixard_api::resources::Plan> {
+) -> Json<blixard_api::resources::PlanDetails> {
     Json(cluster.plan_locally(&vm))
 }
 
@@ -217,6 +220,16 @@ async fn tunnel_udp(
 
 async fn take(node: State<Node>, Path((name, generation)): Path<(Name, u64)>) -> Reply<()> {
     node.take_disks(&name, Generation(generation))
+        .await
+        .map(Json)
+}
+
+async fn warm(
+    node: State<Node>,
+    Path((name, generation)): Path<(Name, u64)>,
+    Json(step): Json<WarmStep>,
+) -> Reply<WarmProgress> {
+    node.warm_disks(&name, Generation(generation), step)
         .await
         .map(Json)
 }

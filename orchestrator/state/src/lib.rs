@@ -68,7 +68,7 @@ pub use wire::command::{Command, Found, Moving, Request};
 pub use wire::refusal::{Refused, ResourceError};
 
 /// The state machine's version. Entries replay under the version that they were written with. A new one applies once all nodes support it.
-pub const SCHEMA: u32 = 12;
+pub const SCHEMA: u32 = 13;
 /// The supported size of a cluster, including sleeping VMs, sandboxes and templates.
 const VMS_MAX: usize = 1_000_000;
 /// Debug assertions that scan every VM stop at this number.

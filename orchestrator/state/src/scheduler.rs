@@ -24,6 +24,7 @@ use blixard_api::model::{DiskSpec, NodeId, Resources};
 pub use blixard_api::resources::{Plan, Verdict, WhyNot};
 
 use crate::{Cause, Node, Phase, State, Vm, Wanted, includes};
+use blixard_api::resources::PlanDetails;
 use warmth::{Cached, Warmth};
 
 /// How much a node's extra load counts against its cache. Below 1, so the warmest node wins as long as it has room.
@@ -79,6 +80,19 @@ pub fn plan_with(state: &State, warmth: &Warmth, vm: &Vm) -> Plan {
         )
     });
     Plan { nodes }
+}
+
+/// Like [`plan_with`], with the hot data of each node.
+pub fn plan_details(state: &State, warmth: &Warmth, vm: &Vm) -> PlanDetails {
+    let mut details = PlanDetails::from(plan_with(state, warmth, vm));
+    for (node, cached) in warmth.of(state, vm) {
+        details.hot_bytes = cached.hot_bytes;
+        let name = state.nodes.get(&node).map(|it| it.name.clone());
+        details
+            .hot_cached_percent
+            .extend(name.zip(cached.hot_percent()));
+    }
+    details
 }
 
 /// The node that [`plan`] puts first, usually found without looking at all nodes.

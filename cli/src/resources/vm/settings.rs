@@ -92,6 +92,9 @@ pub(super) struct Settings {
     /// With `durable` or `replicated`, flushed writes survive the loss of the node; the latter is faster and needs Ceph [default: glidefs]
     #[arg(long, value_name = "CLASS")]
     storage_class: Option<blixard_api::storage::Backing>,
+    /// Keep all data of the disks in the node's cache, so that reads never wait for the object store
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    cache_whole: Option<bool>,
     /// After its node fails: `auto` restarts it elsewhere, `lossless` only if no flushed write can be lost, and `manual` waits [default: auto]
     #[arg(long, value_name = "POLICY", value_parser = input::failover)]
     failover: Option<blixard_api::failover::Failover>,
@@ -174,6 +177,7 @@ impl Settings {
             "secrets": BTreeMap::from_iter(self.secrets.clone()),
             "storage_class": self.storage_class.as_ref().map(ToString::to_string),
             "failover": self.failover,
+            "cache_whole": self.cache_whole,
             "env": input::variables(&self.env_file, &self.env),
             "health": self.health.clone().or(health_command),
             "firmware": self.firmware,

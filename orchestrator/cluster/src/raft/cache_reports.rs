@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::{AskError, Cluster};
+use blixard_api::resources::PlanDetails;
 use orchestrator_state::Vm;
 use orchestrator_state::scheduler;
 use orchestrator_state::scheduler::warmth::{CachedVolume, Warmth};
@@ -84,6 +85,10 @@ impl Cluster {
 
     /// Ranks the nodes for a VM as the leader does.
     pub async fn plan(&self, vm: &Vm) -> Result<Plan, AskError> {
+        Ok(self.plan_details(vm).await?.plan)
+    }
+
+    pub async fn plan_details(&self, vm: &Vm) -> Result<PlanDetails, AskError> {
         if let (_, Some(leader)) = self.voters()
             && leader != self.me
         {
@@ -100,10 +105,10 @@ impl Cluster {
         Ok(self.plan_locally(vm))
     }
 
-    pub fn plan_locally(&self, vm: &Vm) -> Plan {
+    pub fn plan_locally(&self, vm: &Vm) -> PlanDetails {
         self.replica.look(|state| {
             self.cache_reports
-                .with(|warmth| scheduler::plan_with(state, warmth, vm))
+                .with(|warmth| scheduler::plan_details(state, warmth, vm))
         })
     }
 }

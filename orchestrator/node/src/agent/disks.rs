@@ -2,6 +2,7 @@
 
 use super::grouping::{self, IfRefused};
 use blixard_api::model::{DiskSpec, Generation, Name};
+use futures_util::future::join_all;
 
 use super::memory_volume::MemoryVolume;
 use super::suspend::Cuts;
@@ -11,6 +12,8 @@ use orchestrator_cluster::raft::AskError;
 use orchestrator_state::Wanted;
 use orchestrator_state::{ArchiveChange, Change, Found, Kind, Vm, VmChange, VolumeChange};
 use orchestrator_vmm::Hypervisor;
+
+const UNPIN_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(1);
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
     pub(super) async fn open_disks(
@@ -47,6 +50,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     }
 
     async fn open_each(&self, vm: &Vm, generation: Generation) -> Result<Cuts, StepError> {
+        if !has_other_disks(vm) {
+            return Box::pin(self.reopen(vm, generation)).await;
+        }
         let mut opened = Cuts::new();
         for disk in &vm.spec.disks {
             // A volume of the catalog exists already. If it is lost, an empty disk must not replace it.
@@ -68,18 +74,30 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             }
             let cut = self.open_disk(vm, &disk.name, generation).await?;
             // Before the next disk is opened, or two VMs that swap disks would each hold the group that the other needs.
-            if has_other_disks(vm)
-                && self
-                    .cluster
-                    .known()
-                    .look(|state| state.grouped_disks(vm).contains(&disk.name))
+            if self
+                .cluster
+                .known()
+                .look(|state| state.grouped_disks(vm).contains(&disk.name))
             {
                 grouping::form(&self.disks, std::slice::from_ref(&disk.name), generation).await?;
             }
-            self.disks.fit(disk).await?;
+            fit(&self.disks, vm, disk).await?;
             opened.insert(disk.name.clone(), cut);
         }
 
+        Ok(opened)
+    }
+
+    /// Opens the disks of the VM's last run.
+    async fn reopen(&self, vm: &Vm, generation: Generation) -> Result<Cuts, StepError> {
+        let opened = grouping::open_all(&self.cluster, vm, |disk, first| async move {
+            let open = async || grouping::open(&self.disks, disk, first, generation).await;
+            self.despite_salvage(vm, disk, open).await
+        });
+        let opened = opened.await?;
+        for disk in &vm.spec.disks {
+            fit(&self.disks, vm, disk).await?;
+        }
         Ok(opened)
     }
 
@@ -327,6 +345,35 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     async fn warn(&self, vm: &Vm, what: String) {
         self.cluster.warn(&vm.spec.name, what).await;
     }
+}
+
+/// Applies the VM's definition to an open disk.
+pub(super) async fn fit(disks: &impl Storage, vm: &Vm, disk: &DiskSpec) -> Result<(), DiskError> {
+    match (disks.fit(disk).await, vm.guest.settings.cache_whole) {
+        (Ok(()), true) => disks.set_cached_whole(&disk.name, true).await,
+        // An earlier `cache_whole` may keep the disk from growing.
+        (Err(error), false) if error.is_final => {
+            disks
+                .set_cached_whole(&disk.name, false)
+                .await
+                .or(Err(error))?;
+            disks.fit(disk).await
+        }
+        (outcome, _) => outcome,
+    }
+}
+
+/// Undoes the `cache_whole` of an earlier definition or VM. Call it once the guest has connected, because GlideFS has then
+/// read the setting from the store.
+pub(super) async fn unpin(disks: &impl Storage, vm: &Vm) {
+    let names = vm
+        .spec
+        .disks
+        .iter()
+        .filter(|_| !vm.guest.settings.cache_whole);
+    let cleared = join_all(names.map(|it| disks.set_cached_whole(&it.name, false)));
+    // The next start tries again, and an older GlideFS has no such setting.
+    let _cleared = tokio::time::timeout(UNPIN_WAIT_MAX, cleared).await;
 }
 
 /// Whether the VM's disks differ from those of its last run.

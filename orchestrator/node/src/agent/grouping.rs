@@ -1,8 +1,10 @@
 //! Puts a VM's disks into one GlideFS group, so that a failover finds them all at one instant (rule 48).
 
 use blixard_api::model::{Generation, Name};
+use futures_util::future::{join, join_all};
 
 use super::StepError;
+use super::suspend::Cuts;
 use crate::storage::{DiskError, Storage, back_off};
 use orchestrator_cluster::raft::Cluster;
 use orchestrator_state::{Grouping, LiveChange, Vm};
@@ -15,6 +17,50 @@ pub(super) enum IfRefused {
     Fail,
     /// The VM runs with a warning.
     RunApart,
+}
+
+/// Opens all disks of a VM at once. The first of its group takes the whole group, so the other members wait for it, and
+/// `open` gets its name for them.
+pub(super) async fn open_all<'a, F: Future<Output = Result<Option<u64>, StepError>>>(
+    cluster: &Cluster,
+    vm: &'a Vm,
+    open: impl Fn(&'a Name, Option<&'a Name>) -> F,
+) -> Result<Cuts, StepError> {
+    let grouped = cluster.known().look(|state| state.grouped_disks(vm));
+    let (members, others): (Vec<&Name>, Vec<&Name>) = vm
+        .spec
+        .disks
+        .iter()
+        .map(|it| &it.name)
+        .partition(|it| grouped.contains(it));
+    let start = |disks: &[&'a Name], first| {
+        join_all(Vec::from_iter(disks.iter().map(|it| open(it, first))))
+    };
+    let group = async {
+        let (first, rest) = members.split_at(members.len().min(1));
+        let mut cuts = start(first, None).await;
+        if let [Ok(_)] = cuts[..] {
+            cuts.extend(start(rest, Some(first[0])).await);
+        }
+        cuts
+    };
+    let (group, rest) = join(group, start(&others, None)).await;
+    let cuts = members.iter().zip(group).chain(others.iter().zip(rest));
+    cuts.map(|(disk, cut)| Ok((Name::clone(disk), cut?)))
+        .collect()
+}
+
+/// Opens one disk for [`open_all`].
+pub(super) async fn open(
+    disks: &impl Storage,
+    disk: &Name,
+    first: Option<&Name>,
+    generation: Generation,
+) -> Result<Option<u64>, DiskError> {
+    match first {
+        Some(first) => disks.open_after(first, disk, generation).await,
+        None => disks.open(disk, generation).await,
+    }
 }
 
 /// Takes open disks, and returns once they are open and share no group with any other volume.

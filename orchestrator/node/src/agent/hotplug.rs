@@ -20,7 +20,7 @@ use super::devices::{cloud_init_drive, disk_devices, guest_disks};
 use crate::guest::Guests;
 use crate::storage::Storage;
 use orchestrator_cluster::raft::Cluster;
-use orchestrator_state::{Grouping, LiveChange, State, Vm};
+use orchestrator_state::{Entry, Grouping, LiveChange, State, Vm};
 use orchestrator_vmm::{Hypervisor, HypervisorError, VmInstance, qemu};
 
 /// For an agent that is reconnecting, or a guest that has just booted.
@@ -88,6 +88,9 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
             return self.detach(next, disk, request_id).await;
         }
         let is_mounted = next.settings.mounts.values().any(|it| it == disk);
+        if next.settings.cache_whole && has_disk(&old) {
+            self.grow_first(&next, disk).await?;
+        }
         self.commit(next, None).await?;
         let outcome = async {
             self.plug(&*self.vm()?, Some(disk).filter(|_| !has_disk(&old)))
@@ -124,6 +127,22 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
                 .await;
         }
         outcome
+    }
+
+    /// The cache may refuse the new size of a disk that is cached whole, and a recorded size cannot be taken back.
+    async fn grow_first(&self, next: &VmDefinition, disk: &Name) -> Result<(), StepError> {
+        let entry = Entry {
+            id: None,
+            at_ms: 0,
+            command: self.redefinition(next.clone()).into(),
+        };
+        // The disk must not outgrow a quota.
+        let mut trial = Box::new(self.cluster.known().look(State::clone));
+        trial.apply_entry(&entry)?;
+        for spec in next.spec.disks.iter().filter(|it| it.name == *disk) {
+            self.disks.fit(spec).await?;
+        }
+        Ok(())
     }
 
     /// Makes the instance's disks match the cluster state, and mounts them if the guest agent can.
@@ -241,11 +260,13 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
             self.disks
                 .open(&disk.name, self.instance.generation)
                 .await?;
-            self.disks.fit(disk).await?;
+            super::disks::fit(self.disks, vm, disk).await?;
         }
         self.regroup(vm, joining).await?;
         admit(self.disks, vm).await?;
-        self.change_devices(vm).await
+        self.change_devices(vm).await?;
+        super::disks::unpin(self.disks, vm).await;
+        Ok(())
     }
 
     async fn change_devices(&self, vm: &Vm) -> Result<(), StepError> {
@@ -299,11 +320,15 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
         next: VmDefinition,
         request_id: Option<String>,
     ) -> Result<(), StepError> {
-        let change = LiveChange::Disks {
+        let change = self.redefinition(next);
+        Ok(self.cluster.submit(request_id, change).await.map(drop)?)
+    }
+
+    fn redefinition(&self, next: VmDefinition) -> LiveChange {
+        LiveChange::Disks {
             vm: Box::new(next),
             generation: self.instance.generation,
-        };
-        Ok(self.cluster.submit(request_id, change).await.map(drop)?)
+        }
     }
 
     fn vm(&self) -> Result<Box<Vm>, StepError> {

@@ -1,21 +1,24 @@
 //! The source and target sides of a live migration. `state/moves.rs` defines the steps.
 
 mod progress;
+mod warm_up;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_api::model::{Generation, Name};
+use futures_util::future::join_all;
 use hyper::Method;
 use tokio::time::Instant;
 
 use super::plan::Step;
-use super::{Agent, Ended, StepError};
+use super::{Agent, Ended, StepError, grouping};
 use crate::storage::Storage;
 use orchestrator_cluster::raft::{AskError, Cluster};
 use orchestrator_runtime::metrics::METRICS;
 use orchestrator_state::{Move, Moving, Refused, Vm, VmChange};
 use orchestrator_vmm::{Hypervisor, HypervisorError, VmInstance};
+pub use warm_up::{WarmStep, warm};
 
 /// The VM may be paused once its unpublished bytes are at most this.
 const LITTLE_BYTES: u64 = 4 << 20;
@@ -39,13 +42,12 @@ pub async fn take(
         let vm = state.vms.get(name)?;
         let here = vm.placement?;
         let is_ours = here.node == cluster.me && here.generation == generation;
-        is_ours.then(|| vm.spec.disks.clone())
+        is_ours.then(|| Box::new(Vm::clone(vm)))
     });
     let taken = taken.ok_or_else(|| AskError::Refused(Refused::Stale(name.clone())))?;
-    for disk in &taken {
-        disks.open(&disk.name, generation).await?;
-    }
-    Ok(())
+    let open =
+        |disk, first| async move { Ok(grouping::open(disks, disk, first, generation).await?) };
+    grouping::open_all(cluster, &taken, open).await.map(drop)
 }
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
@@ -57,8 +59,10 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let prepared = async {
             let vm = &*self.with_images(vm).await?;
             self.able(vm).await?;
-            for disk in &vm.spec.disks {
-                self.prepare_disk(vm, &disk.name).await?;
+            // The first opens the rest of its group.
+            for disks in <[_; 2]>::from(vm.spec.disks.split_at(vm.spec.disks.len().min(1))) {
+                let prepared = join_all(disks.iter().map(|it| self.prepare_disk(vm, &it.name)));
+                prepared.await.into_iter().collect::<Result<(), _>>()?;
             }
             self.start_incoming(vm, moves.to.generation, None).await
         };
@@ -163,6 +167,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 tracing::debug!(%error, "cannot release the memory volume");
             }
         }
+        Box::pin(self.warm_target(vm, machine, moves)).await?;
         let mut storage;
         let mut drains = 0;
         loop {
@@ -208,8 +213,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// Drains the VM's disks and returns the bytes written meanwhile.
     pub(super) async fn drain(&self, vm: &Vm) -> Result<u64, StepError> {
         let mut left = 0_u64;
-        for disk in &vm.spec.disks {
-            left = left.saturating_add(self.disks.drain(&disk.name).await?);
+        for drained in join_all(vm.spec.disks.iter().map(|it| self.disks.drain(&it.name))).await {
+            left = left.saturating_add(drained?);
         }
         Ok(left)
     }

@@ -10,6 +10,7 @@ use orchestrator_vmm::memory::{Paging, pager};
 use orchestrator_vmm::{Hypervisor, Status, VmInstance};
 use tokio::time::{Instant, timeout};
 
+use super::disks::unpin;
 use super::{Agent, SavedImage, StepError};
 use crate::storage::Storage;
 
@@ -56,6 +57,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let paging = self.hypervisor.paging(&instance);
         self.finish_trace(vm, &instance, started, paging.as_ref().ok(), trace);
         self.report(name, generation, Found::Running).await?;
+        unpin(&self.disks, vm).await;
         if !matches!(paging, Ok(Paging::Mapped(_)) | Err(_)) {
             self.forget_memory(vm, generation).await;
         }

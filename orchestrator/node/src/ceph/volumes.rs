@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 
 use super::{Ceph, Image};
-use crate::storage::{DiskError, ExistingDisk, GlideFs, Storage};
+use crate::storage::{DiskError, ExistingDisk, GlideFs, Storage, WarmProgress};
 use orchestrator_cluster::raft::Cluster;
 use orchestrator_state::{ArchiveChange, ResourceError};
 use orchestrator_vmm::memory::Writes;
@@ -225,6 +225,26 @@ impl Storage for Volumes {
             .await
     }
 
+    async fn open_after(
+        &self,
+        first: &Name,
+        disk: &Name,
+        placement: Generation,
+    ) -> Result<Option<u64>, DiskError> {
+        let generation = self
+            .cluster
+            .known()
+            .look(|state| state.disk_generation(disk, placement));
+        match self
+            .glidefs
+            .taken_with(&self.export(first), &self.export(disk), generation)
+            .await
+        {
+            Some(cut) => Ok(cut),
+            None => self.open(disk, placement).await,
+        }
+    }
+
     async fn cut(&self, disk: &Name) -> Result<Option<u64>, DiskError> {
         if self.is_glidefs(disk) {
             self.glidefs.cut(&self.export(disk)).await
@@ -278,6 +298,38 @@ impl Storage for Volumes {
         }
         self.configure_journal(disk).await?;
         self.glidefs.prepare(&self.export(disk)).await
+    }
+
+    async fn warm_up(&self, disk: &Name) -> Result<(), DiskError> {
+        match self.is_glidefs(disk) {
+            true => self.glidefs.warm_up(&self.export(disk)).await,
+            false => Ok(()),
+        }
+    }
+
+    async fn warm_progress(&self, disk: &Name) -> Result<WarmProgress, DiskError> {
+        match self.is_glidefs(disk) {
+            true => self.glidefs.warm_progress(&self.export(disk)).await,
+            false => Ok(WarmProgress::default()),
+        }
+    }
+
+    async fn set_cached_whole(&self, disk: &Name, is_whole: bool) -> Result<(), DiskError> {
+        match self.is_glidefs(disk) {
+            true => {
+                self.glidefs
+                    .set_cached_whole(&self.export(disk), is_whole)
+                    .await
+            }
+            false => Ok(()),
+        }
+    }
+
+    async fn store_hints(&self, disk: &Name) -> Result<(), DiskError> {
+        match self.is_glidefs(disk) {
+            true => self.glidefs.store_hints(&self.export(disk)).await,
+            false => Ok(()),
+        }
     }
 
     async fn cancel_prepare(&self, disk: &Name) -> Result<(), DiskError> {

@@ -11,14 +11,14 @@ use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::resources::Snapshot;
 use glidefs_client::types::{
     DeleteQuery, ExportDocument, LimitsDocument, MakeForkDocument, PrepareDocument,
-    PromoteDocument, PutDocument, RestoreDocument, TakeSnapshotDocument,
+    PromoteDocument, PutDocument, RestoreDocument, TakeSnapshotDocument, WarmState,
 };
 use glidefs_client::{Call, Export, Group, IfJournalLost, Scope, server};
 use glidefs_doors::{ServeError, Source, stream};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::request::send_with_reason;
-use super::{DiskError, ExistingDisk, Storage, back_off, salvage};
+use super::{DiskError, ExistingDisk, Storage, WarmProgress, back_off, salvage};
 use orchestrator_runtime::clock::ms_of;
 use orchestrator_state::scheduler::warmth::CachedVolume;
 use orchestrator_vmm::memory::Writes;
@@ -104,6 +104,8 @@ impl GlideFs {
                 data_bytes: it.data_bytes,
                 cached_bytes: it.cached_bytes,
                 weighted_bytes: it.weighted_bytes,
+                hot_bytes: it.hot_bytes,
+                hot_cached_bytes: it.hot_cached_bytes,
             })
             .collect())
     }
@@ -184,6 +186,21 @@ impl GlideFs {
         };
         // Not `done`, which ignores a missing disk: a VM must not start without all its disks.
         cut(disk, promoted.map_err(|it| it.error))
+    }
+
+    /// The cut of an export, if the promote of `first` has taken it too. Makes no request to the store.
+    pub(crate) async fn taken_with(
+        &self,
+        first: &Name,
+        export: &Name,
+        generation: Generation,
+    ) -> Option<Option<u64>> {
+        let group = self.status(first).await.ok()?.group?;
+        let status = self.status(export).await.ok()?;
+        let is_taken = status.role == "read-write"
+            && status.generation == generation.0
+            && status.group == Some(group);
+        cut(export, Ok(status)).ok().filter(|_| is_taken)
     }
 
     /// With no other disks, this takes the disk out of its group. `None`: the server is too old.
@@ -449,11 +466,49 @@ impl Storage for GlideFs {
     }
 
     async fn prepare(&self, disk: &Name) -> Result<(), DiskError> {
+        let cold = PrepareDocument {
+            warm_bytes: Some(0),
+        };
+        done(disk, self.call(api(disk).prepare(&cold)).await)
+    }
+
+    async fn warm_up(&self, disk: &Name) -> Result<(), DiskError> {
         done(
             disk,
             self.call(api(disk).prepare(&PrepareDocument::default()))
                 .await,
         )
+    }
+
+    async fn warm_progress(&self, disk: &Name) -> Result<WarmProgress, DiskError> {
+        let warm = self
+            .status(disk)
+            .await
+            .map_err(|error| failed(disk, &error))?
+            .warm;
+        Ok(warm.map_or_else(WarmProgress::default, |it| WarmProgress {
+            bytes: it.bytes,
+            is_running: it.state == WarmState::Running,
+        }))
+    }
+
+    async fn set_cached_whole(&self, disk: &Name, is_whole: bool) -> Result<(), DiskError> {
+        let set = self.call(api(disk).set_cached_whole(is_whole)).await;
+        set.map(drop).map_err(|error| match error {
+            ClientError::Refused {
+                status: hyper::StatusCode::METHOD_NOT_ALLOWED,
+                ..
+            } => DiskError {
+                disk: disk.clone(),
+                why: "this node's GlideFS is too old for `cache_whole`; upgrade it".to_owned(),
+                is_final: true,
+            },
+            error => failed(disk, &error),
+        })
+    }
+
+    async fn store_hints(&self, disk: &Name) -> Result<(), DiskError> {
+        done(disk, self.call(api(disk).drain()).await)
     }
 
     async fn cancel_prepare(&self, disk: &Name) -> Result<(), DiskError> {

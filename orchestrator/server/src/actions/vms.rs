@@ -15,7 +15,7 @@ use blixard_api::recovery::Purge;
 use blixard_api::recovery::VmRestored;
 use blixard_api::requests::{Fork, Migrate, Options, Restart, SetState, TakeSnapshot};
 use blixard_api::resources::Done;
-use blixard_api::resources::{Plan, Snapshot, VmActivity, Wanted, WhyNot};
+use blixard_api::resources::{PlanDetails, Snapshot, VmActivity, Wanted, WhyNot};
 use serde_json::Value;
 
 use crate::Reply;
@@ -55,8 +55,8 @@ pub(super) fn operations() -> Vec<Operation> {
         op("POST /v1/vms/{name}/restore", Operator, VM, "Roll a stopped VM back to a snapshot, and start it", restore).takes(of::<TakeSnapshot>).returns(of::<VmRestored>),
         op("GET /v1/vms/{name}/egress", Viewer, VM, "Show a VM's egress policy, once its node enforces it", egress).returns(of::<Egress>),
         op("POST /v1/sandbox-environment", Operator, Namespace, "Prepare the default template, and show the variables for the E2B SDKs", sandbox_environment).returns(of::<BTreeMap<String, String>>),
-        op("GET /v1/vms/{name}/plan", Viewer, VM, "Rank the nodes for a VM", plan).returns(of::<Plan>),
-        op("POST /v1/plan", Viewer, Namespace, "Rank the nodes for a new VM", plan_new).takes(of::<VmDefinition>).returns(of::<Plan>),
+        op("GET /v1/vms/{name}/plan", Viewer, VM, "Rank the nodes for a VM", plan).returns(of::<PlanDetails>),
+        op("POST /v1/plan", Viewer, Namespace, "Rank the nodes for a new VM", plan_new).takes(of::<VmDefinition>).returns(of::<PlanDetails>),
         op("GET /v1/vm-counts", Viewer, Namespace, "Count VMs by phase", count).returns(of::<BTreeMap<String, u64>>),
         op("GET /v1/warmth", Viewer, Namespace, "Show which nodes cache which VMs", warmth).lists::<VmWarmth>(),
         op("GET /v1/activity", Viewer, Namespace, "Show the usage of running VMs", activity).lists::<VmActivity>(),
@@ -258,7 +258,7 @@ async fn sandbox_environment(
     node.sandbox_environment(&caller).await.map(Json)
 }
 
-async fn plan(node: State<Node>, Extension(Key(key)): Extension<Key>) -> Reply<Plan> {
+async fn plan(node: State<Node>, Extension(Key(key)): Extension<Key>) -> Reply<PlanDetails> {
     node.plan(&key).await.map(with_names)
 }
 
@@ -266,7 +266,7 @@ async fn plan_new(
     node: State<Node>,
     caller: Extension<Caller>,
     body: Json<VmDefinition>,
-) -> Reply<Plan> {
+) -> Reply<PlanDetails> {
     node.plan_new(&caller, body.0).await.map(with_names)
 }
 
@@ -325,8 +325,8 @@ fn visible<T>(
     })
 }
 
-fn with_names(mut plan: Plan) -> Json<Plan> {
-    for verdict in &mut plan.nodes {
+fn with_names(mut plan: PlanDetails) -> Json<PlanDetails> {
+    for verdict in &mut plan.plan.nodes {
         if let Some(WhyNot::Apart(vm)) = &mut verdict.why_not {
             *vm = vm.to_local();
         }

@@ -9,24 +9,29 @@ use blixard_api::requests::{Migrate, Options};
 
 use crate::resources::{authorize, resolve};
 use crate::{ApiError, Node, Result};
+use blixard_api::resources::PlanDetails;
 use orchestrator_node::agent::migration;
 use orchestrator_node::storage::Storage;
+use orchestrator_node::storage::WarmProgress;
 use orchestrator_state as state;
 use orchestrator_state::scheduler;
-use orchestrator_state::scheduler::Plan;
 use orchestrator_state::{Done, Phase, Refused, Vm, VmChange, Wanted};
 use orchestrator_vmm::Hypervisor;
 
 impl<H: Hypervisor, S: Storage> Node<H, S> {
     /// Ranks the nodes as if the VM were started now.
-    pub async fn plan(&self, name: &Name) -> Result<Plan> {
+    pub async fn plan(&self, name: &Name) -> Result<PlanDetails> {
         let mut vm = self.find_vm(name).await?;
         vm.wanted = Wanted::Running;
-        Ok(self.cluster.plan(&vm).await?)
+        Ok(self.cluster.plan_details(&vm).await?)
     }
 
     /// Ranks the nodes for a VM that does not exist yet.
-    pub async fn plan_new(&self, caller: &crate::Caller, definition: VmDefinition) -> Result<Plan> {
+    pub async fn plan_new(
+        &self,
+        caller: &crate::Caller,
+        definition: VmDefinition,
+    ) -> Result<PlanDetails> {
         let check = |state: &state::State| -> Result<_> {
             let definition = resolve::<kinds::Vm>(state, caller, definition, None)?;
             authorize::<kinds::Vm>(state, caller, &definition)?;
@@ -41,7 +46,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             .cluster
             .known()
             .look(|state| state.resolve_images(&vm.spec));
-        Ok(self.cluster.plan(&vm).await?)
+        Ok(self.cluster.plan_details(&vm).await?)
     }
 
     pub async fn migrate(&self, name: Name, request: Migrate, options: &Options) -> Result<Done> {
@@ -139,6 +144,16 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
                 "this node is not expecting a migration of `{name}`: {error}"
             ))
         })
+    }
+
+    /// On the target of a migration: loads the hot data of the VM's disks.
+    pub async fn warm_disks(
+        &self,
+        name: &Name,
+        generation: Generation,
+        step: migration::WarmStep,
+    ) -> Result<WarmProgress> {
+        Ok(migration::warm(&self.cluster, &self.disks, name, generation, step).await?)
     }
 
     /// On the target of a migration: promotes the VM's disks.

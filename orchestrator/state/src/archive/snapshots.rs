@@ -503,6 +503,7 @@ fn definition(
     vm.spec.on_partition = spec.on_partition;
     vm.settings.failover = now.guest.settings.failover;
     vm.settings.storage_class = now.guest.settings.storage_class;
+    vm.settings.cache_whole = now.guest.settings.cache_whole;
     vm.settings
         .storage_pool
         .clone_from(&now.guest.settings.storage_pool);

@@ -21,7 +21,16 @@ pub(crate) fn reason(state: &State, warmth: &Warmth, vm: &Vm, node: NodeId) -> S
         .get(&node)
         .filter(|_| preferred(state, vm, &cached).contains(&node))
     {
-        Some(it) if it.bytes > 0 => format!("it had {}% of the VM's data in its cache", it.percent),
+        Some(it) if it.bytes > 0 => {
+            let hot = it
+                .hot_percent()
+                .map(|it| format!(", and {it}% of its hot data"));
+            format!(
+                "it had {}% of the VM's data in its cache{}",
+                it.percent,
+                hot.unwrap_or_default()
+            )
+        }
         Some(_) => "it was the last to use the VM's data".to_owned(),
         None if near(state, vm).contains(&node) => {
             "it ran a VM that this one should be near".to_owned()

@@ -38,6 +38,7 @@ fn report(name: &str, cached_mib: u64, weighted_mib: u64) -> Vec<CachedVolume> {
         data_bytes: 1000 * MIB,
         cached_bytes: cached_mib * MIB,
         weighted_bytes: weighted_mib * MIB,
+        ..CachedVolume::default()
     }]
 }
 

@@ -19,8 +19,12 @@ pub struct CachedVolume {
     pub name: String,
     pub data_bytes: u64,
     pub cached_bytes: u64,
-    /// Cached bytes, with extra weight on the boot working set.
+    /// Cached bytes, with extra weight on the boot working set and on hot pages.
     pub weighted_bytes: u64,
+    #[serde(default)]
+    pub hot_bytes: u64,
+    #[serde(default)]
+    pub hot_cached_bytes: u64,
 }
 
 /// One node's cache of all volumes of a VM.
@@ -29,6 +33,18 @@ pub(super) struct Cached {
     pub(super) bytes: u64,
     pub(super) weighted_bytes: u64,
     pub(super) percent: u64,
+    /// All hot data of the VM, and the part that this node has.
+    pub(super) hot_bytes: u64,
+    pub(super) hot_cached_bytes: u64,
+}
+
+impl Cached {
+    /// `None` if the VM has no hot data.
+    pub(super) fn hot_percent(&self) -> Option<u64> {
+        self.hot_cached_bytes
+            .saturating_mul(100)
+            .checked_div(self.hot_bytes)
+    }
 }
 
 /// The latest report of each node.
@@ -74,7 +90,7 @@ impl Warmth {
             .as_ref()
             .map(|_| self.reports([state.export(&vm.spec.name.of_memory()).as_str()]));
         let mut totals = BTreeMap::<NodeId, Cached>::new();
-        let mut data_bytes = 0_u64;
+        let (mut data_bytes, mut hot_bytes) = (0_u64, 0_u64);
         for reports in vm
             .resolved_disks()
             .map(|it| self.of_disk(&state.as_export(&it)))
@@ -82,13 +98,19 @@ impl Warmth {
         {
             let size = reports.values().map(|it| it.data_bytes).max();
             data_bytes = data_bytes.saturating_add(size.unwrap_or(0));
+            let hot = reports.values().map(|it| it.hot_bytes).max();
+            hot_bytes = hot_bytes.saturating_add(hot.unwrap_or(0));
             for (node, report) in reports {
                 let total = totals.entry(node).or_default();
                 total.bytes = total.bytes.saturating_add(report.cached_bytes);
+                total.hot_cached_bytes = total
+                    .hot_cached_bytes
+                    .saturating_add(report.hot_cached_bytes);
                 total.weighted_bytes = total.weighted_bytes.saturating_add(report.weighted_bytes);
             }
         }
         for total in totals.values_mut() {
+            total.hot_bytes = hot_bytes.max(total.hot_cached_bytes);
             total.percent = total.bytes.saturating_mul(100) / data_bytes.max(total.bytes).max(1);
         }
         totals

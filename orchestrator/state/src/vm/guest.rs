@@ -38,6 +38,9 @@ pub struct Guest {
     /// Memory sent by the latest migration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub migrated_bytes: Option<u64>,
+    /// Disk data that the target of the latest migration has cached.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warmed_bytes: Option<u64>,
     /// Why the scheduler chose the VM's node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement_reason: Option<Box<str>>,

@@ -35,6 +35,12 @@ pub enum LiveChange {
     },
     /// The nodes that could not load the VM's memory may have recovered.
     RetryNodes { vm: Name, generation: Generation },
+    /// How much disk data the target of a migration has cached.
+    Warmed {
+        vm: Name,
+        generation: Generation,
+        bytes: u64,
+    },
     /// Only the disks and mounts of the definition are new. A disk is added before the hypervisor has it, and removed after.
     Disks {
         vm: Box<VmDefinition>,
@@ -57,6 +63,7 @@ impl LiveChange {
             Self::Workload { vm, .. }
             | Self::MountError { vm, .. }
             | Self::Grouping { vm, .. }
+            | Self::Warmed { vm, .. }
             | Self::RetryNodes { vm, .. } => vm,
             Self::Disks { vm, .. } => &vm.spec.name,
         }
@@ -76,6 +83,7 @@ impl State {
         let (LiveChange::Workload { generation, .. }
         | LiveChange::MountError { generation, .. }
         | LiveChange::Grouping { generation, .. }
+        | LiveChange::Warmed { generation, .. }
         | LiveChange::RetryNodes { generation, .. }
         | LiveChange::Disks { generation, .. }) = change;
         let name = change.vm();
@@ -118,6 +126,9 @@ impl State {
                 Ok(())
             }
             LiveChange::RetryNodes { .. } => self.vm(name).map(|it| it.unfit.clear()),
+            LiveChange::Warmed { bytes, .. } => {
+                self.vm(name).map(|it| it.guest.warmed_bytes = Some(*bytes))
+            }
             LiveChange::Disks { vm, .. } => self.change_disks(vm, *generation, at_ms),
         }
     }

@@ -35,7 +35,7 @@ impl State {
         let generation = self.next_generation(at_ms);
         let vm = self.vm(name)?;
         vm.why = None;
-        vm.guest.migrated_bytes = None;
+        (vm.guest.migrated_bytes, vm.guest.warmed_bytes) = (None, None);
         vm.moving = Some(Move {
             to: Placement {
                 node,

@@ -18,7 +18,7 @@ macro_rules! logs {
 }
 
 /// The log and the resulting state, from schema 1 on.
-pub(crate) const LOGS: [(&str, &str); SCHEMA as usize] = logs!(1 2 3 4 5 6 7 8 9 10 11 12);
+pub(crate) const LOGS: [(&str, &str); SCHEMA as usize] = logs!(1 2 3 4 5 6 7 8 9 10 11 12 13);
 
 /// Earlier logs include commands that were refused.
 const FIRST_WITHOUT_REFUSALS: u32 = 7;

@@ -98,6 +98,7 @@ impl Change {
                 | CheckpointChange::Restore { .. },
             ) => 11,
             Self::Live(LiveChange::Workload { .. } | LiveChange::Disks { .. }) => 11,
+            Self::Live(LiveChange::Warmed { .. }) => 13,
             Self::SnapshotTaken(_) => 11,
             Self::Deleting(..)
             | Self::Live(
@@ -226,6 +227,7 @@ fn of_settings(settings: &VmSettings) -> u32 {
         "failover" => 10,
         "args" | "user" | "restart" | "mounts" | "udp_ports" | "egress" => 11,
         "devices" | "storage_pool" | "secret_files" | "listen_on" | "autoscale" => 12,
+        "cache_whole" => 13,
         _ => UNSUPPORTED,
     })
     .fold(7, u32::max)
@@ -405,6 +407,7 @@ mod tests {
             ("listen_on", json!({"80": "127.0.0.1"}), 12),
             ("autoscale", json!({"max": 2, "requests": 1}), 12),
             ("storage_pool", json!("store"), 12),
+            ("cache_whole", json!(true), 13),
             ("udp_ports", json!([{"listen": 1, "to": 1}]), 11),
         ];
         for (key, value, schema) in &settings {
