@@ -2,7 +2,7 @@
 # The counter guest, which counts in memory and on its first two disks. It boots at once, and takes little CPU.
 # counter/main.c describes its console lines. Source this file after cluster.sh or faults.sh.
 
-# build_counter_image FILE: writes the raw disk image.
+# build_counter_image FILE [CC_OPTION...]: writes the raw disk image. counter/main.c lists its options.
 build_counter_image() {
     local source
     source=$(dirname "${BASH_SOURCE[0]}")/counter
@@ -10,7 +10,7 @@ build_counter_image() {
     # The variables start on a page of their own, because QEMU's emulator is slow to write to a page that holds code.
     cc -m32 -march=i686 -Os -Wall -Werror -ffreestanding -fno-pic -fno-stack-protector -fcf-protection=none \
         -fno-asynchronous-unwind-tables -fno-reorder-functions -nostdlib -static \
-        -Wl,-N,-Ttext=0x7c00,-Tbss=0x10000,--oformat=binary,--build-id=none -o "$1" "$source/boot.s" "$source/main.c"
+        -Wl,-N,-Ttext=0x7c00,-Tbss=0x10000,--oformat=binary,--build-id=none "${@:2}" -o "$1" "$source/boot.s" "$source/main.c"
     (($(stat -c %s "$1") <= 9 * 512)) || { echo 'the counter guest is larger than boot.s loads' >&2 && return 1; }
     chmod 644 "$1"
     truncate -s 1M "$1"

@@ -34,7 +34,7 @@ protected:
         mov %eax, %es
         mov %eax, %ss
         mov $0x7c00, %esp
-        mov $__bss_start, %edi
+        mov $variables, %edi
         mov $_end, %ecx
         sub %edi, %ecx
         xor %eax, %eax
@@ -76,5 +76,9 @@ idt_register:
         .org 510
         .word 0xaa55
 program:
+
+# This file is linked first, so the variables of main.c follow.
+        .bss
+variables:
 
         .section .note.GNU-stack, "", @progbits

@@ -17,7 +17,28 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-enum { DISKS_MAX = 2, COUNT_SECTOR = 16, TICKS_PER_SECOND = 40, PAGE = 4096 };
+// Compiler options that make a busier guest.
+#ifndef DISKS_MAX
+#define DISKS_MAX 2
+#endif
+// The timer ticks between two counts.
+#ifndef SLEEP_TICKS
+#define SLEEP_TICKS TICKS_PER_SECOND
+#endif
+// Before each count, the guest reads this many pages of each disk. They are 256 KiB apart, and differ between disks.
+#ifndef HOT_PAGES
+#define HOT_PAGES 0
+#endif
+// With each count, it writes this much random data to each disk.
+#ifndef BULK_BYTES
+#define BULK_BYTES 0
+#endif
+
+enum { COUNT_SECTOR = 16, TICKS_PER_SECOND = 40, PAGE = 4096, SECTOR = 512 };
+// The hot pages and the random data are after the first MiB of a disk, and pass through a buffer in memory.
+enum { DATA_START = 1 << 20, HOT_STRIDE = 256 << 10, BUFFER = 24 << 20, BUFFER_BYTES = 4 << 20 };
+// A guest with hot pages first reads this range. GlideFS takes that for the boot, so no boot object has the hot pages.
+enum { BOOT_START = 32 << 20, BOOT_END = 64 << 20 };
 // The pages that hold the count. They need a VM with 32 MiB.
 enum { STAMPS_START = 8 << 20, STAMPS_END = 24 << 20, STAMP_STRIDE = 512 << 10 };
 
@@ -97,18 +118,39 @@ static void find_disks(void) {
     }
 }
 
-static bool request(struct disk *disk, enum operation operation) {
-    volatile struct { uint32_t operation, reserved; uint64_t sector; } header = {operation, 0, operation == FLUSH ? 0 : COUNT_SECTOR};
+static bool transfer(struct disk *disk, enum operation operation, uint32_t sector, uintptr_t buffer, uint32_t length) {
+    volatile struct { uint32_t operation, reserved; uint64_t sector; } header = {operation, 0, sector};
     volatile uint8_t status = 0xff;
     uint16_t data_flags = operation == READ ? HAS_NEXT | DEVICE_WRITES : HAS_NEXT;
     disk->queue[0] = (struct descriptor){(uintptr_t)&header, sizeof header, HAS_NEXT, operation == FLUSH ? 2 : 1};
-    disk->queue[1] = (struct descriptor){(uintptr_t)disk->page, sizeof disk->page, data_flags, 2};
+    disk->queue[1] = (struct descriptor){buffer, length, data_flags, 2};
     disk->queue[2] = (struct descriptor){(uintptr_t)&status, sizeof status, DEVICE_WRITES, 0};
     disk->available->index++;
     out16(disk->port + QUEUE_NOTIFY, 0);
     while (disk->used->index != disk->available->index) wait_for_tick();
     if (status != 0) report('E');
     return status == 0;
+}
+
+static bool request(struct disk *disk, enum operation operation) {
+    return transfer(disk, operation, operation == FLUSH ? 0 : COUNT_SECTOR, (uintptr_t)disk->page, sizeof disk->page);
+}
+
+static void read_boot_range(void) {
+    for (unsigned i = 0; i < disk_count; i++)
+        for (uint32_t offset = BOOT_START; offset < BOOT_END; offset += BUFFER_BYTES)
+            transfer(&disks[i], READ, offset / SECTOR, BUFFER, BUFFER_BYTES);
+}
+
+static void read_hot_pages(void) {
+    for (unsigned page = 0; page != HOT_PAGES * disk_count; page++)
+        transfer(&disks[page % disk_count], READ, (DATA_START + page * HOT_STRIDE) / SECTOR, BUFFER, PAGE);
+}
+
+static void write_bulk(void) {
+    static uint32_t random;
+    for (unsigned word = 0; word != BULK_BYTES / 4; word++) ((volatile uint32_t *)BUFFER)[word] = random = random * 69069 + 1;
+    for (unsigned i = 0; i < disk_count; i++) transfer(&disks[i], WRITE, DATA_START / SECTOR, BUFFER, BULK_BYTES);
 }
 
 static bool read_disks(void) {
@@ -137,8 +179,8 @@ static bool memory_holds(uint32_t count) {
 
 static bool is_button_pressed(void) { return in16(PM_STATUS) & POWER_BUTTON; }
 
-static void sleep_a_second(void) {
-    for (unsigned tick = 0; tick < TICKS_PER_SECOND && !is_button_pressed(); tick++) wait_for_tick();
+static void sleep_ticks(unsigned ticks) {
+    for (unsigned tick = 0; tick < ticks && !is_button_pressed(); tick++) wait_for_tick();
 }
 
 static void power_off(void) {
@@ -148,7 +190,7 @@ static void power_off(void) {
 }
 
 static void wait_after_error(void) {
-    sleep_a_second();
+    sleep_ticks(TICKS_PER_SECOND);
     if (is_button_pressed()) power_off();
 }
 
@@ -166,6 +208,7 @@ void main(void) {
     find_disks();
     while (!read_disks()) wait_after_error();
     report('B');
+    if (HOT_PAGES) read_boot_range();
 
     uint32_t count = disks[0].page[0];
     // Without this, a second crash could leave the first disk two ahead.
@@ -173,11 +216,13 @@ void main(void) {
         while (!write_disks(count)) wait_after_error();
     for (;;) {
         bool is_last = is_button_pressed();
+        read_hot_pages();
+        if (BULK_BYTES) write_bulk();
         stamp_memory(++count);
         while (!write_disks(count)) wait_after_error();
         report('T');
         if (is_last) power_off();
-        sleep_a_second();
+        sleep_ticks(SLEEP_TICKS);
         if (read_disks() && (disks[0].page[0] != count || disks[disk_count - 1].page[0] != count)) report('D');
         if (!memory_holds(count)) report('M');
     }

@@ -365,6 +365,13 @@ fn a_durable_vm_fails_over_without_losing_a_write() -> Result<()> {
 }
 
 #[tier(standard)]
+#[requires(cluster, "cc")]
+#[test]
+fn hot_data_follows_a_migration_and_a_vm_is_cached_whole() -> Result<()> {
+    run("warm-disks", &[])
+}
+
+#[tier(standard)]
 #[requires(cluster, "ceph-osd", "ceph-mds", "ceph-fuse", "radosgw")]
 #[test]
 fn a_vm_runs_on_ceph_storage() -> Result<()> {
