@@ -64,7 +64,7 @@ fail() {
 # on N COMMAND...: runs a command on node N.
 on() { BLIXARD_SOCKET="$WORK/n$1/blixard.sock" ip netns exec "n$1" "${@:2}"; }
 
-# add_host N: creates the namespace and configuration of node N.
+# add_host N: creates the namespace and configuration of node N. Like a large host, it has several shards: two, or $SHARDS.
 add_host() {
     [[ -v STORE_URL ]] || start_s3
     ip netns add "n$1"
@@ -76,6 +76,7 @@ data_dir = "$WORK/n$1"
 listen = "192.0.2.$1:7443"
 labels = { id = "n$1", "example.com/zone" = "A" }
 glidefs.store = "$STORE_URL"
+cache.shards = ${SHARDS:-2}
 qemu.accelerator = "tcg"
 network.dns_servers = ["192.0.2.254"]
 ${NODE_CONFIG:-}

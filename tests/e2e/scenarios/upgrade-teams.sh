@@ -47,6 +47,8 @@ SH
 step 'two teams on the earlier build'
 for node in 1 2 3; do
     add_host "$node"
+    # Versions before 0.4.0 refuse this setting.
+    [[ $OLD_BIN == "$BIN" ]] || sed -i '/^cache/d' "n$node.toml"
     install -D -t "bin-n$node" "$OLD_BIN"/{blixard,blixardd,blixard-guest,glidefs}
 done
 installed 1 cluster init -c n1.toml

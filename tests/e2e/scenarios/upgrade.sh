@@ -40,6 +40,7 @@ for node in 1 2 3; do
     add_host "$node"
     # Version 0.1.0 refuses these settings.
     sed -i '/^labels\|^network/d' "n$node.toml"
+    [[ -z ${OLD_BIN:-} ]] || sed -i '/^cache/d' "n$node.toml"
     install -D -t "bin-n$node" "${OLD_BIN:-$BIN}"/{blixard,blixardd,glidefs}
     [[ -n ${OLD_BIN:-} ]] || echo "$API_CONFIG" >>"n$node.toml"
 done

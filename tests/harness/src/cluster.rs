@@ -64,7 +64,7 @@ impl Cluster {
         for node in 0..count {
             let address = server::free_address()?;
             cluster.add(&format!(
-                "listen = \"{address}\"\nports_on = \"{}\"\nglidefs.store = \"s3://{BUCKET}/vms\"\n",
+                "listen = \"{address}\"\nports_on = \"{}\"\nglidefs.store = \"s3://{BUCKET}/vms\"\ncache.shards = 2\n",
                 Self::address(node)
             ))?;
             ensure!(cluster.nodes.len() == node + 1, "one at a time");
@@ -81,7 +81,7 @@ impl Cluster {
         for address in addresses {
             let listen = format!("listen = \"{address}:7443\"");
             cluster.add(&format!(
-                "{listen}\nglidefs.store = \"s3://{BUCKET}/vms\"\n"
+                "{listen}\nglidefs.store = \"s3://{BUCKET}/vms\"\ncache.shards = 2\n"
             ))?;
         }
         Ok(cluster)
