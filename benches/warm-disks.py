@@ -245,10 +245,10 @@ def forks(boot_bytes: int) -> None:
 
 
 def crowd() -> None:
-    """A node with many disks fails, and an empty one takes them all. Each client then reads a cold page every second."""
+    """A node with many disks fails, and an empty one takes them all. Each client then reads a cold page every 3 s."""
     names = [f"disk{it}" for it in range(int(os.getenv("CROWD", "200")))]
     # Separate extents, so that each hot page needs a request of its own.
-    extents = range(0, 256 * 8, 8)
+    extents = range(0, 64 * 8, 8)
     hot, cold = extents[::4], extents[2::4]
     node = Node(cache_gib=8)
 
@@ -262,7 +262,7 @@ def crowd() -> None:
         connected.append(disk)
 
     connected: list[Disk] = []
-    each(names, prepare, threads=8)
+    each(names, prepare)
     wait(lambda: all(map(hints, names)))
     node.destroy()
 
@@ -285,17 +285,20 @@ def take_over(
         disk = Disk(node, name)
         opens.append(monotonic() - started)
         for page in cold:
-            if stop.wait(random.uniform(0.5, 1.5)):
+            if stop.wait(random.uniform(1, 5)):
                 break
             before = monotonic()
             disk.handle.pread(PAGE, page * PAGE)
             misses.append(monotonic() - before)
         return disk
 
+    def warmed() -> int:
+        return sum(it["io"]["warmed_bytes"] for it in node.request("/api/exports"))
+
     def is_warm() -> bool:
-        sleep(0.5)
-        warmed = sum(it["io"]["warmed_bytes"] for it in node.request("/api/exports"))
-        return warmed >= (1 - MISSED_MAX) * len(names) * len(hot) * 4 * PAGE
+        before = warmed()
+        sleep(QUIET_S)
+        return len(opens) == len(names) and before == warmed()
 
     with ThreadPoolExecutor(len(names)) as pool:
         clients = pool.map(client, names)
@@ -311,12 +314,13 @@ def take_over(
         "hints": not control_s,
         "disks": len(names),
         "seconds": seconds,
+        "prefetched_mib": warmed() / MIB,
         "open_ms": percentiles(opens),
         "reads": len(misses),
         "read_ms": percentiles(misses),
     }
     node.await_prefetch(names)
-    missed = sum(each(disks, lambda it: it.read_pages(hot), threads=8))
+    missed = sum(each(disks, lambda it: it.read_pages(hot)))
     share = missed / len(names) / len(hot)
     report(bool(control_s) or share <= MISSED_MAX, **result, hot_missed_share=share)
     node.destroy()
