@@ -49,6 +49,10 @@ for size in MIB 4096; do
     glidefs export drain db
 done
 glidefs export delete db
+# Otherwise the repair heals the volume from the cache.
+stop_server
+rm -r cache
+start_server
 glidefs backup "file://$WORK/copy"
 find store/nbd/db/seg -type f -size -8k -delete
 refuses 'is missing' glidefs backup "file://$WORK/copy"
