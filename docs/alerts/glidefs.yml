@@ -51,6 +51,14 @@ groups:
           summary: "The root object of export {{ $labels.export }} is missing or unreadable."
           runbook: docs/runbooks/volume-vanished.md
 
+      - alert: GlidefsScrubFoundDamage
+        expr: glidefs_scrub_damaged > 0
+        for: 0m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $value }} volumes or snapshots in the store of {{ $labels.instance }} are damaged. GET /api/scrub names them."
+          runbook: docs/runbooks/volume-vanished.md
+
       - alert: GlidefsExportReadOnly
         expr: glidefs_export_read_only == 1 and glidefs_export_clients > 0
         for: 10m
