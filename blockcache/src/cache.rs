@@ -440,9 +440,11 @@ impl<W: World> Cache<W> {
         size.saturating_sub(log.dirty_bytes) * self.shard_count()
     }
 
-    /// The configured size of all caches that share their fills.
-    pub fn shared_size_bytes(&self) -> u64 {
-        self.shared.config.size_bytes_max * self.shard_count()
+    /// The pages that can stay [pinned](Self::pin) in all caches that share their fills, even at the limit of dirty data.
+    pub fn pin_room_bytes(&self) -> u64 {
+        let config = &self.shared.config;
+        let clean_bytes = config.size_bytes_max.saturating_sub(config.dirty_bytes_max);
+        clean_bytes / 8 * evict::copier::LIVE_EIGHTHS_MAX * self.shard_count()
     }
 
     /// Whether the disk has failed.

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use blockcache::{Cache, PageRange};
+use blockcache::{Cache, FillKey, PageRange};
+use bytes::Bytes;
 use world::World;
 
 use crate::format::extent::Extent;
@@ -13,6 +14,7 @@ use crate::{FrameContent, PlainFrame, Uploaded, Volume};
 
 /// How long the frames of one segment wait for room in the fill cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_millis(200);
+const HOT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// One in this many frame reads also marks its map nodes on the SSD as recently used.
 const RENEW_ONE_IN: u64 = 61;
 
@@ -60,10 +62,12 @@ impl<W: World> Volume<W> {
 
     /// Caches the frames that were uploaded as `segment`, and marks them as hot. Best effort.
     pub async fn keep_hot(&self, frames: Vec<PlainFrame>, segment: &Uploaded) {
-        self.keep(frames, segment).await;
         let Some(cache) = self.inner.cache.get() else {
             return;
         };
+        // Waiting writers are no reason to give up, because they usually wait for this very publish.
+        let (frames, mut patience) = (keyed(frames, segment), HOT_WAIT_MAX);
+        cache.fill_within(&frames, &mut patience, || false).await;
         let cache = cache.for_volume(self.inner.state.borrow().volumes.own());
         for extent in segment.extents.iter() {
             if let Some(key) = extent.fill_key() {
@@ -77,17 +81,21 @@ impl<W: World> Volume<W> {
         let Some(cache) = self.inner.cache.get() else {
             return;
         };
-        let frames = warm.into_iter().filter_map(|frame| {
-            let FrameContent::Data(bytes) = frame.content else {
-                return None;
-            };
-            let extents = &segment.extents;
-            let found = extents.binary_search_by_key(&frame.pages.start.0, Extent::start);
-            Some((extents[found.ok()?].fill_key()?, bytes))
-        });
-        let (frames, mut patience) = (frames.collect::<Vec<_>>(), ROOM_WAIT_MAX);
+        let (frames, mut patience) = (keyed(warm, segment), ROOM_WAIT_MAX);
         // Client writes have priority for cache space.
         let gives_up = || cache.has_waiting_writers();
         cache.fill_within(&frames, &mut patience, gives_up).await;
     }
+}
+
+fn keyed(frames: Vec<PlainFrame>, segment: &Uploaded) -> Vec<(FillKey, Bytes)> {
+    let frames = frames.into_iter().filter_map(|frame| {
+        let FrameContent::Data(bytes) = frame.content else {
+            return None;
+        };
+        let extents = &segment.extents;
+        let found = extents.binary_search_by_key(&frame.pages.start.0, Extent::start);
+        Some((extents[found.ok()?].fill_key()?, bytes))
+    });
+    frames.collect()
 }

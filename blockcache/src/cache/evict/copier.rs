@@ -29,7 +29,7 @@ const LEAD_CHUNKS_MIN: u64 = 2;
 const SEARCHES_PER_LEAD: u64 = 32;
 
 /// Eighths of the space that reinserted pages may fill. At this limit, write amplification is 3.5.
-pub(super) const LIVE_EIGHTHS_MAX: u64 = 5;
+pub(crate) const LIVE_EIGHTHS_MAX: u64 = 5;
 
 /// Pages copied per step. Bounds the delay to client writes and flushes.
 pub(super) const STEP_PAGES_MAX: u32 = 64;

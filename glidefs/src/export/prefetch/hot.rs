@@ -409,12 +409,11 @@ pub(crate) fn reserve<W: World>(
     size_bytes: u64,
 ) -> Result<(), NoRoom> {
     let volume = export.root().map(|it| it.volume).unwrap_or_default();
-    let (all, cache_bytes) = (
+    let (all, room_bytes) = (
         &context.siblings.shared().reservations,
-        context.cache.shared_size_bytes(),
+        context.cache.pin_room_bytes(),
     );
-    export.hot.record.borrow_mut().reservation =
-        Some(all.reserve(volume, size_bytes, cache_bytes)?);
+    export.hot.record.borrow_mut().reservation = Some(all.reserve(volume, size_bytes, room_bytes)?);
     Ok(())
 }
 

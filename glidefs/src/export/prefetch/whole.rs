@@ -1,8 +1,7 @@
 //! Reserves cache space for the volumes that are cached whole.
 //!
 //! A volume reserves its full size while it is open, because its client may fill it at any time. All such volumes
-//! together get half of the server's cache. The rest is for unpublished writes, other volumes, and the free space that
-//! eviction needs.
+//! together get the space that neither unpublished writes nor eviction can ever need.
 
 #![expect(
     clippy::disallowed_types,
@@ -26,7 +25,7 @@ pub(crate) struct Reservation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "cannot be cached whole: it needs {} MiB, and this node has {} MiB left for such volumes, which share half of its cache; raise `cache.disk_size_gb`, or use another node",
+    "cannot be cached whole: it needs {} MiB, and this node has {} MiB left for such volumes; raise `cache.disk_size_gb`, lower `cache.dirty_max_gb`, or use another node",
     needed.div_ceil(1 << 20),
     left >> 20
 )]
@@ -41,7 +40,7 @@ impl Reservations {
         &self,
         volume: Id,
         needed: u64,
-        cache_bytes: u64,
+        room_bytes: u64,
     ) -> Result<Reservation, NoRoom> {
         // A panic on any shard ends the process.
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -51,7 +50,7 @@ impl Reservations {
             .filter_map(|(_, it)| it.upgrade())
             .map(|it| *it)
             .sum();
-        let left = (cache_bytes / 2).saturating_sub(taken);
+        let left = room_bytes.saturating_sub(taken);
         if needed > left {
             return Err(NoRoom { needed, left });
         }
@@ -66,9 +65,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volumes_share_half_of_the_cache_until_they_close() {
+    fn volumes_share_the_room_until_they_close() {
         let all = Reservations::default();
-        let reserve = |volume, bytes| all.reserve(Id([volume; 16]), bytes, 200);
+        let reserve = |volume, bytes| all.reserve(Id([volume; 16]), bytes, 100);
         let (_small, grown) = (reserve(1, 40).unwrap(), reserve(1, 70).unwrap());
         let (needed, left) = (31, 30);
         assert_eq!(reserve(2, needed).unwrap_err(), NoRoom { needed, left });

@@ -1,6 +1,7 @@
 //! The hot set follows a volume to every node that opens it.
 
 use glidefs::control::DeleteQuery;
+use world::World;
 use world::sim::Corruption;
 
 use super::*;
@@ -27,7 +28,10 @@ async fn database(node: &Node) -> Device {
 
 /// Waits for the prefetch, which must bring the hot frames and no others.
 async fn assert_warm(node: &Node, name: &str, device: &Device, after: &str) {
-    seconds(&node.sim, 8).await;
+    // A minute after a first read, of another hole each time, the hot pages stay out of the next boot object.
+    let hole = 500 * MIB + node.world.now().as_nanos() / 1_000_000_000 * PAGE;
+    device.read(hole, PAGE).await.unwrap();
+    seconds(&node.sim, 70).await;
     assert_eq!(node.get(name).await.io.warmed_bytes, 60 * FRAME, "{after}");
     let cached = node.cached(name).await;
     assert_eq!(
@@ -64,17 +68,7 @@ fn hot_pages_follow_a_wake_a_migration_a_failover_and_a_fork() {
         let device = c.connect("db").await;
         assert_eq!(c.get("db").await.io.warmed_bytes, 60 * FRAME);
         c.promote("db", 1).await;
-        assert_eq!(
-            c.misses("db", work(&device)).await,
-            0,
-            "a migration after a scan"
-        );
-        seconds(&sim, 8).await;
-        assert_eq!(
-            c.get("db").await.io.warmed_bytes,
-            0,
-            "nothing is fetched twice"
-        );
+        assert_warm(&c, "db", &device, "a migration after a scan").await;
         sim.kill(c.world.pid());
 
         let d = start(&sim, "d", 256).await;

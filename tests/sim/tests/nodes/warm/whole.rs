@@ -26,7 +26,7 @@ async fn set_whole(node: &Node, name: &str, whole: bool) -> Result<(), ControlEr
 #[test]
 fn unread_data_outlasts_a_neighbour_on_every_node() {
     simulate(1, |sim| async move {
-        let (a, b) = (start(&sim, "a", 64).await, start(&sim, "b", 64).await);
+        let (a, b) = (start(&sim, "a", 80).await, start(&sim, "b", 80).await);
         create(&a, "db", 24).await.unwrap();
         set_whole(&a, "db", true).await.unwrap();
         let device = a.fill("db", 24).await;
@@ -81,7 +81,7 @@ fn pages_that_were_written_in_part_are_cached() {
 #[test]
 fn it_is_refused_where_the_cache_cannot_hold_it() {
     simulate(2, |sim| async move {
-        let (large, small) = (start(&sim, "a", 64).await, start(&sim, "b", 32).await);
+        let (large, small) = (start(&sim, "a", 80).await, start(&sim, "b", 64).await);
         for name in ["db", "other"] {
             create(&large, name, 24).await.unwrap();
         }
@@ -92,7 +92,7 @@ fn it_is_refused_where_the_cache_cannot_hold_it() {
         );
         assert!(!large.cached("other").await.whole);
         for refused in [
-            create(&large, "db", 33).await.map(drop),
+            create(&large, "db", 26).await.map(drop),
             small.prepare("db").await,
         ] {
             let error = refused.unwrap_err();
