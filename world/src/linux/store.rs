@@ -21,6 +21,7 @@ mod downloads;
 mod failure;
 mod files;
 mod keys;
+mod object_lock;
 mod options;
 mod rados;
 mod retry_after;

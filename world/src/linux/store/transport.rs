@@ -22,6 +22,7 @@ use object_store::{ClientConfigKey, ClientOptions};
 use tokio::time::{Instant, timeout_at};
 
 use super::bulk;
+use super::object_lock::ObjectLock;
 use crate::sync::watch;
 
 /// Uploads report progress in pieces of this size. hyper queues at most 16 pieces before the socket.
@@ -44,6 +45,7 @@ pub(super) struct Transport {
     bulk_client: OnceLock<Option<reqwest::Client>>,
     settings: ClientSettings,
     is_minio: AtomicBool,
+    object_lock: ObjectLock,
     stall_timeout: Duration,
 }
 
@@ -96,14 +98,16 @@ impl Transport {
             bulk_client: OnceLock::new(),
             settings,
             is_minio: AtomicBool::new(false),
+            object_lock: ObjectLock::default(),
             stall_timeout,
         })
     }
 
-    pub(super) async fn execute(
-        &self,
-        mut request: HttpRequest,
-    ) -> Result<HttpResponse, HttpError> {
+    pub(super) async fn execute(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        self.object_lock.send(request, |it| self.send(it)).await
+    }
+
+    async fn send(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         super::checksum::damage_if_probe(&mut request);
         let checksum = request.headers().get(super::checksum::HEADER).cloned();
         if self.is_minio.load(Ordering::Relaxed)
