@@ -44,10 +44,10 @@ use crate::control::{
     MetersDocument, OperationDocument, PlacementRequest, PruneQuery, PutDocument, Request,
     SalvageDocument, SalvageRanges, ServerDocument, SnapshotDocument,
 };
-use crate::control::{MemberRequest, RequestError};
+use crate::control::{MemberRequest, RequestError, ScrubDocument};
 use crate::metrics;
 
-/// A body larger than this is refused: the largest legal one has under 100 bytes.
+/// A body larger than this is refused.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
 /// `/healthz` fails if the shard does not respond within this time.
 const HEALTH_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -66,6 +66,7 @@ pub struct Api {
     stopping: watch::Receiver<bool>,
     /// While set, the health check fails with this text.
     fault: watch::Sender<Option<String>>,
+    scrub: watch::Sender<Option<ScrubDocument>>,
     slots: guard::Slots,
     answered: answered::Answered,
     /// `None` if this process does not support live upgrades.
@@ -93,6 +94,7 @@ impl Api {
             token,
             stopping,
             fault: watch::Sender::new(None),
+            scrub: watch::Sender::new(None),
             slots: guard::Slots::new(),
             answered: answered::Answered::default(),
             is_local: false,
@@ -126,6 +128,11 @@ impl Api {
         self.fault.clone()
     }
 
+    /// A handle with which the daemon reports the scrub's status.
+    pub(crate) fn scrub(&self) -> watch::Sender<Option<ScrubDocument>> {
+        self.scrub.clone()
+    }
+
     /// All routes, with their middleware.
     pub fn router(self) -> Router {
         // A retry with the same request ID gets the original response.
@@ -155,6 +162,7 @@ impl Api {
             .route("/api/exports/{name}/root", get(placement::root))
             .route("/api/exports/{name}/fence", post(placement::fence))
             .route("/api/exports/{name}/diff", get(placement::diff))
+            .merge(damage_routes())
             .route("/api/confirm", post(leases::confirm_all))
             .route("/api/cache", get(placement::list_cached))
             .route("/api/formats", routing::put(placement::allow_formats))
@@ -583,13 +591,20 @@ async fn meters(State(api): State<Api>) -> Answer<MetersDocument> {
     Ok(Json(api.control.call(Request::Meters).await?))
 }
 
+fn damage_routes() -> Router<Api> {
+    Router::new()
+        .route("/api/exports/{name}/heal", post(placement::heal))
+        .route("/api/scrub", get(placement::scrub))
+}
+
 async fn all_metrics(State(api): State<Api>) -> Result<Response, ApiError> {
+    let scrub = api.scrub.borrow().clone();
     let meters = api.control.call(Request::Meters).await?;
     let journals = placement::list_journals(State(api))
         .await
         .map(|it| it.0)
         .unwrap_or_default();
-    let text = metrics::render_with_journals(meters, metrics::Process::now(), journals);
+    let text = metrics::render_all(meters, metrics::Process::now(), journals, scrub);
     Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response())
 }
 

@@ -9,6 +9,7 @@
 //!
 //! Everything is printed by `output`; logs go to standard error, results to standard output.
 
+mod backup;
 mod cached;
 mod check;
 mod client;
@@ -233,27 +234,32 @@ enum Command {
     },
     /// Copy all published volumes and snapshots to a second store, incrementally
     #[command(after_help = "Example:\n  glidefs backup -c glidefs.toml s3://second-bucket/vms")]
-    Backup {
+    Backup(backup::Arguments),
+    /// Copy one volume or snapshot from a backup copy into the store, as a new volume
+    ///
+    /// Does not require a running server, and does not change the copy. Also finds what the copy keeps after the source has
+    /// deleted it.
+    #[command(
+        after_help = "Example:\n  glidefs restore -c glidefs.toml --from s3://second-bucket/disks db@nightly db-old"
+    )]
+    Restore {
         #[command(flatten)]
         config: ConfigArgument,
-        /// A store URL that the same credentials can write, or another configuration file
-        target: String,
-        /// Also copy this directory of the store, which another program writes. Repeatable
-        #[arg(long, value_name = "DIRECTORY")]
-        include: Vec<String>,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        arguments: crate::daemon::RestoreArguments,
     },
     /// List, get, put or delete plain files in a directory of the store
     ///
     /// Reads the file names from standard input, one per line. The files are not encrypted.
     #[command(after_help = "Example:\n  echo notes.txt | glidefs files -c glidefs.toml put shared")]
     Files(files::Arguments),
-    /// Copy the surviving data of a damaged volume to a new volume, and report what is lost
+    /// Heal a damaged volume from a backup copy and the server's cache, or copy what survives to a new volume
     ///
-    /// Does not require a running server. Exits with 0 once the copy is complete, even if data was lost.
-    #[command(after_help = "Example:\n  glidefs repair -c glidefs.toml vm-alice vm-alice-repaired")]
+    /// Only healing from the cache requires a running server. Without a target, exits with 1 if damage remains. With one,
+    /// exits with 0 once the new volume is complete, even if data was lost.
+    #[command(
+        after_help = "Examples:\n  glidefs repair -c glidefs.toml --from s3://second-bucket/disks vm-alice\n  glidefs repair -c glidefs.toml vm-alice vm-alice-repaired"
+    )]
     Repair {
         #[command(flatten)]
         config: ConfigArgument,
@@ -480,15 +486,15 @@ fn dispatch(
         Command::Group { command } => group::run(command),
         Command::Salvage { command } => salvage::run(command),
         Command::Gc { command } => gc::run(command),
-        Command::Backup {
-            config,
-            target,
-            include,
-            json,
-        } => back_up(&config, &target, &include, json, environment),
+        Command::Backup(arguments) => arguments.run(environment),
+        Command::Restore { config, arguments } => {
+            backup::restore(&load(&config)?, arguments, environment)
+        }
         Command::Files(arguments) => arguments.run(environment),
         Command::Key { command } => key::run(command, environment),
-        Command::Repair { config, arguments } => crate::daemon::repair(&load(&config)?, arguments),
+        Command::Repair { config, arguments } => {
+            backup::repair(&load(&config)?, arguments, environment)
+        }
         Command::Verify {
             config,
             volume,
@@ -507,28 +513,6 @@ fn dispatch(
             Ok(ExitCode::SUCCESS)
         }
     }
-}
-
-fn back_up(
-    config: &ConfigArgument,
-    target: &str,
-    include: &[String],
-    json: bool,
-    environment: &Environment,
-) -> Result<ExitCode, Failure> {
-    let source = config_file::load(config.config.as_deref(), environment)?;
-    let mut copy = source.clone();
-    match target.contains("://") {
-        true => {
-            copy.base.storage.url = crate::config::StoreUrl::parse(target)
-                .map_err(|why| Failure::unusable(format!("the target {why}")))?;
-        }
-        false => copy = config_file::load(Some(target.as_ref()), environment)?,
-    }
-    let prefixes = include
-        .iter()
-        .map(|it| format!("{}/", it.trim_matches('/')));
-    crate::daemon::back_up(&source, &copy, prefixes.collect(), json)
 }
 
 #[cfg(test)]

@@ -25,11 +25,12 @@ pub use glidefs_client::types::{
     DurabilityLevel, DurabilityMode, DurabilityStatus, EndGroupQuery, ExportDocument,
     FenceDocument, ForkDocument, ForkGroupDocument, ForkWait, ForkedDocument, FormGroupDocument,
     FormatsDocument, GcDocument, GroupDocument, GroupNameDocument, GroupSnapshotDocument,
-    GuestDocument, HolderDocument, IoDocument, LimitsDocument, MakeForkDocument, OperationDocument,
-    OperationState, PrepareDocument, PromoteDocument, PruneQuery, PutDocument, RegroupDocument,
-    RegroupedDocument, RenewDataDocument, RestoreDocument, RootDocument, SalvageDocument,
-    SalvageKind, SalvageRange, SalvageRanges, ServerDocument, SetDurability, SetDurabilityDocument,
-    SnapshotDocument, SpaceDocument, TakeSnapshotDocument, WarmDocument, WarmState, WarmUpDocument,
+    GuestDocument, HealDocument, HealedDocument, HolderDocument, IoDocument, LimitsDocument,
+    MakeForkDocument, OperationDocument, OperationState, PrepareDocument, PromoteDocument,
+    PruneQuery, PutDocument, RegroupDocument, RegroupedDocument, RenewDataDocument,
+    RestoreDocument, RootDocument, SalvageDocument, SalvageKind, SalvageRange, SalvageRanges,
+    ScrubDocument, ServerDocument, SetDurability, SetDurabilityDocument, SnapshotDocument,
+    SpaceDocument, TakeSnapshotDocument, WarmDocument, WarmState, WarmUpDocument,
 };
 pub use member::MemberRequest;
 pub use placement::PlacementRequest;
@@ -38,6 +39,9 @@ pub use sender::{CONTROL_QUEUE_MAX, Control};
 
 use world::meter::Latency;
 use world::meter::store::{StoreRequests, StoreUse};
+
+/// `VOLUME@HEAD` is the published state, which is read like a snapshot. No snapshot can have this name.
+pub(crate) const HEAD: &str = "HEAD";
 
 /// A request to a shard. Each carries its reply channel.
 #[derive(Debug)]

@@ -33,6 +33,8 @@ mod notify;
 mod probe;
 mod reload;
 mod repair;
+mod restore;
+mod scrub;
 mod settings;
 mod shard_thread;
 mod upgrade;
@@ -62,6 +64,7 @@ use notify::Supervisor;
 pub(crate) use probe::{Finding, Why, probe};
 use reload::Reload;
 pub(crate) use repair::{RepairArguments, repair};
+pub(crate) use restore::{RestoreArguments, restore};
 use shard_thread::{Ended, Orders, ShardThreads};
 use upgrade::Successor;
 pub(crate) use verify::verify;
@@ -152,6 +155,7 @@ async fn serve(
         .upgradable(upgrades, successor.upgrades)
         .listening_on(config.api.address, &config.api_hosts);
     let fault = api.fault();
+    scrub::start(&config, api.scrub());
     let declared = declared_exports::create(config.exports.clone(), control.clone(), api.fault());
     let api_url = start_api(&config, api).await?;
     let reloads = reload.answer(hangups, supervisor.clone(), stopping.clone());

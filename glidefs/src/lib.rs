@@ -15,6 +15,7 @@ pub mod export;
 pub mod metrics;
 mod operations;
 mod program;
+pub mod scrub;
 pub mod shard;
 pub mod switchboard;
 pub mod sync;

@@ -8,6 +8,7 @@
 mod families;
 mod journals;
 mod process;
+mod scrub;
 #[cfg(test)]
 mod tests;
 
@@ -30,17 +31,21 @@ const NS_PER_SECOND: f64 = 1e9;
 
 /// The text of one scrape.
 pub fn render(meters: MetersDocument, process: Process) -> String {
-    render_with_journals(meters, process, Vec::new())
+    render_all(meters, process, Vec::new(), None)
 }
 
-pub(crate) fn render_with_journals(
+pub(crate) fn render_all(
     meters: MetersDocument,
     process: Process,
     journals: Vec<crate::control::DurabilityDocument>,
+    scrub: Option<crate::control::ScrubDocument>,
 ) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape { meters, process }));
     registry.register_collector(Box::new(journals::Journals(journals)));
+    if let Some(status) = scrub {
+        registry.register_collector(Box::new(scrub::Scrub(status)));
+    }
     let mut text = String::new();
     text::encode(&mut text, &registry).expect("writing to a string cannot fail");
     text

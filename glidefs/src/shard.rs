@@ -16,6 +16,7 @@ mod forgotten;
 mod forks;
 mod gc;
 mod groups;
+mod heal;
 mod leave;
 mod loss;
 mod members;
@@ -180,9 +181,10 @@ impl<W: World> Shard<W> {
     ) -> Result<Self, ShardError> {
         let cache = Box::pin(Cache::open(world.clone(), config.cache)).await?;
         cache.share(&config.siblings.shared().fills, config.siblings.own());
-        let lazy_bucket =
-            LazyBucket::new(world.clone(), store, config.bucket).caching_metadata(&cache);
         let held = register_volumes(&cache, &config.siblings);
+        let lazy_bucket = LazyBucket::new(world.clone(), store, config.bucket)
+            .caching_metadata(&cache)
+            .may_be_read_only(held.is_empty());
         let bucket = match held.is_empty() {
             true => Box::pin(lazy_bucket.bucket()).await,
             false => Box::pin(lazy_bucket.bucket_soon()).await,

@@ -149,8 +149,9 @@ type Layers = [(&'static str, &'static [&'static str])];
 /// Lowest layer first. `compat` only re-exports, and is exempt.
 const GLIDEFS: &Layers = &[
     ("backoff", &[]),
-    ("config", &[]),
     ("control", &[]),
+    ("scrub", &["control"]),
+    ("config", &["scrub"]),
     ("metrics", &["control"]),
     ("operations", &["control"]),
     ("program", &["config"]),
@@ -170,6 +171,7 @@ const GLIDEFS: &Layers = &[
             "control",
             "export",
             "program",
+            "scrub",
             "shard",
             "switchboard",
         ],

@@ -110,6 +110,14 @@ impl VolumeError {
         matches!(self, Self::Missing { .. } | Self::Damaged { .. })
     }
 
+    /// The object of an error that [`Self::is_unreadable`].
+    pub fn unreadable_key(&self) -> Option<&str> {
+        match self {
+            Self::Missing { key, .. } | Self::Damaged { key, .. } => Some(key),
+            _ => None,
+        }
+    }
+
     pub fn damaged(key: &str, what: impl Into<String>) -> Self {
         Self::Damaged {
             key: key.to_owned(),

@@ -109,13 +109,14 @@ pub use map::offline::OfflineMap;
 pub use prefetch::boot::{BootReader, Layout, Worth};
 pub use prefetch::hot_set::{HotBlock, HotSet};
 pub use prefetch::recent::{in_place, openings, span_bytes, together};
-pub use store::backup::BackupReport;
+pub use store::backup::{BackupOptions, BackupReport};
 pub use store::bucket::IF_MATCH_HINT;
 pub use store::bucket::{Bucket, BucketConfig, FoundName, Looked, Prefix, versions_hint};
 pub use store::files::Files;
 pub use store::metered::Metered;
 pub use store::publish::Published;
 pub use store::repair::{LostWrites, Repair, RepairReport};
+pub use store::scrub::{Damage, Scrub};
 pub use store::verify::{DamagedRange, VerifyReport};
 
 pub use format::container::ObjectRef;

@@ -139,6 +139,13 @@ impl<'a> Export<'a> {
         self.call(Method::GET, "/cache")
     }
 
+    /// Uploads the data of these missing or damaged objects again, as far as the cache has it.
+    pub fn heal(self, objects: &[String]) -> Call<HealedDocument> {
+        let objects = objects.iter().cloned().collect();
+        self.call(Method::POST, "/heal")
+            .with(&HealDocument { objects })
+    }
+
     pub fn set_cached_whole(self, whole: bool) -> Call<CacheSetting> {
         self.call(Method::PUT, "/cache")
             .with(&CacheSetting { whole })

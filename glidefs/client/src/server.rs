@@ -55,6 +55,11 @@ pub fn confirm<'a>(claims: impl Iterator<Item = (&'a str, u64)>) -> Call<Vec<Own
     Call::new(Method::POST, "/api/confirm").with(&Claims { exports })
 }
 
+/// `None` if this server does not scrub, or has not read the status yet.
+pub fn scrub() -> Call<Option<ScrubDocument>> {
+    Call::new(Method::GET, "/api/scrub")
+}
+
 pub fn collect_garbage(wanted: &GcDocument) -> Call<OperationDocument> {
     Call::new(Method::POST, "/api/gc").with(wanted)
 }

@@ -7,8 +7,8 @@ use axum::extract::{Path, Query, State};
 use super::{Answer, Api, Body, Name, parse};
 use crate::control::{
     CacheSetting, CachedDocument, ConfirmDocument, DiffDocument, DiffQuery, DurabilityDocument,
-    DurabilityStatus, ExportDocument, FormatsDocument, GuestDocument, PlacementRequest, Reply,
-    Request, RootDocument, SetDurability, SpaceDocument,
+    DurabilityStatus, ExportDocument, FormatsDocument, GuestDocument, HealedDocument,
+    PlacementRequest, Reply, Request, RootDocument, ScrubDocument, SetDurability, SpaceDocument,
 };
 
 pub(super) async fn list_cached(State(api): State<Api>) -> Answer<Vec<CachedDocument>> {
@@ -31,6 +31,16 @@ pub(super) async fn set_cache(
         PlacementRequest::SetCache(name, setting, reply)
     })
     .await
+}
+
+pub(super) async fn heal(State(api): State<Api>, name: Name, body: Body) -> Answer<HealedDocument> {
+    let Path(name) = name?;
+    let wanted = parse(&body?, "{\"objects\": [\"nbd/db/seg/KEY\"]}")?;
+    send(&api, |reply| PlacementRequest::Heal(name, wanted, reply)).await
+}
+
+pub(super) async fn scrub(State(api): State<Api>) -> Json<Option<ScrubDocument>> {
+    Json(api.scrub.borrow().clone())
 }
 
 pub(super) async fn space(State(api): State<Api>, name: Name) -> Answer<SpaceDocument> {

@@ -19,6 +19,7 @@ use super::client::{Client, Said, block_on, request};
 use super::{ConfigArgument, Remote};
 use crate::config::Environment;
 use crate::control::DeleteQuery;
+use crate::control::HEAD;
 use crate::program::text::bytes_text;
 use crate::program::{Failure, config_file, output};
 
@@ -148,8 +149,14 @@ impl Transfer {
             self.file.parent().unwrap_or(Path::new(".")),
         )
         .map_err(|error| self.bad_file(&error))?;
+        // Connecting to a closed export by its name would take ownership, which changes the store.
+        let name =
+            match source["role"] == "closed" && source["dirty_bytes"].as_u64().unwrap_or(0) == 0 {
+                true => format!("{}@{HEAD}", self.export),
+                false => self.export.clone(),
+            };
         image::dump(
-            Location::Export(&socket, &self.export),
+            Location::Export(&socket, &name),
             file.as_file(),
             format,
             progress()?,

@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Deref;
+use std::time::Duration;
 
 use glidefs_client::types::DurabilityLevel;
 use world::linux::RadosConfig;
 
 use super::cloud::CloudSettings;
 use super::{Config, ConfigError, Environment, Source, StoreAccess, TlsSettings};
+use crate::scrub::ScrubSchedule;
 
+const SCRUB_BYTES_PER_S: u64 = 16 << 20;
 const ADVERTISED_HOST: &str = "servers.api.advertised_host";
 const DURABILITY: &str = "servers.nbd.durability";
 const INLINE_SMALL_SYNCS: &str = "servers.nbd.inline_small_syncs";
@@ -42,6 +45,7 @@ pub(crate) struct FullConfig {
     pub advertised_host: Option<String>,
     /// Created or grown at startup. Sizes in GiB, by name.
     pub exports: BTreeMap<String, f64>,
+    pub scrub: Option<ScrubSchedule>,
 }
 
 impl FullConfig {
@@ -86,6 +90,7 @@ impl FullConfig {
             .filter_map(|key| source.string(key))
             .collect();
         let advertised_host = advertised_host(&mut source);
+        let scrub = scrub(&mut source);
         let has_shard_count = source.has("cache.shards");
         let notes = source.take_notes();
         source.finish()?;
@@ -107,6 +112,7 @@ impl FullConfig {
             api_hosts,
             advertised_host,
             exports,
+            scrub,
             prepare_on_connect,
             journal,
             durability,
@@ -151,6 +157,7 @@ impl FullConfig {
                 self.advertised_host != other.advertised_host,
             ),
             ("ceph", self.journal != other.journal),
+            ("scrub", self.scrub != other.scrub),
             (
                 "store options",
                 self.cloud.options != other.cloud.options
@@ -179,6 +186,16 @@ impl FullConfig {
         );
         keys
     }
+}
+
+fn scrub(source: &mut Source<'_>) -> Option<ScrubSchedule> {
+    let interval_s = source.integer("scrub.interval_s", 0..=366 * 86_400);
+    let bytes_per_s = source.integer("scrub.bytes_per_s", 64 << 10..=1 << 40);
+    let interval = Duration::from_secs(interval_s.filter(|it| *it > 0)?);
+    Some(ScrubSchedule::new(
+        interval,
+        bytes_per_s.unwrap_or(SCRUB_BYTES_PER_S),
+    ))
 }
 
 fn advertised_host(source: &mut Source<'_>) -> Option<String> {
@@ -236,6 +253,7 @@ impl From<Config> for FullConfig {
             api_hosts: Vec::new(),
             advertised_host: None,
             exports: BTreeMap::new(),
+            scrub: None,
             base,
             has_shard_count: false,
             prepare_on_connect: false,

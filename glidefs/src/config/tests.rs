@@ -555,7 +555,11 @@ fn the_defaults_that_the_template_shows_are_the_defaults() {
         .lines()
         .map(|line| match line.strip_prefix("# ") {
             Some(rest) if is_setting(rest) && !rest.contains(['$', ':']) => rest,
-            Some(rest) if rest.starts_with("address = ") || rest == "[ceph]" => rest,
+            Some(rest)
+                if rest.starts_with("address = ") || ["[scrub]", "[ceph]"].contains(&rest) =>
+            {
+                rest
+            }
             _ => line,
         })
         .map(|line| format!("{line}\n"))

@@ -18,6 +18,8 @@ pub enum PlacementRequest {
     Cached(String, Reply<CachedDocument>),
     /// Sets whether a volume is cached whole.
     SetCache(String, super::CacheSetting, Reply<super::CacheSetting>),
+    /// Uploads the data of damaged objects again, from the cache.
+    Heal(String, super::HealDocument, Reply<super::HealedDocument>),
     /// Drain a volume and release its ownership, keeping its data in the cache.
     Detach(String, Reply<ExportDocument>),
     /// Check in the store that this node still owns a volume.
@@ -63,6 +65,7 @@ impl PlacementRequest {
             | Self::FailedOperations(_) => None,
             Self::Cached(name, _)
             | Self::SetCache(name, ..)
+            | Self::Heal(name, ..)
             | Self::Detach(name, _)
             | Self::Space(name, _)
             | Self::Root(name, _)

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use glidefs_volume::{BackupReport, Bucket, Keyslots, Metered};
+use glidefs_volume::{BackupOptions, BackupReport, Bucket, Keyslots, Metered};
 use world::World;
 use world::linux::LinuxWorld;
 
@@ -19,7 +19,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) fn back_up(
     source: &FullConfig,
     target: &FullConfig,
-    prefixes: Vec<String>,
+    options: BackupOptions,
     json: bool,
 ) -> Result<ExitCode, Failure> {
     let runtime = edge()?;
@@ -33,7 +33,7 @@ pub(crate) fn back_up(
         Box::pin(async move {
             // Opening an empty prefix would initialize it.
             Keyslots::read(&world, &source, None).await?;
-            let bucket = Box::pin(Bucket::open(
+            let bucket = Box::pin(Bucket::open_as_allowed(
                 world.clone(),
                 Metered::new(world.clone(), source),
                 bucket,
@@ -46,7 +46,7 @@ pub(crate) fn back_up(
                     output::notice(format!("{} copied", bytes_text(report.copied_bytes)));
                 }
             };
-            Box::pin(bucket.back_up_with(&target, &prefixes, &progress)).await
+            Box::pin(bucket.back_up_as(&target, &options, &progress)).await
         })
     };
     let outcome = world::linux::run(linux(runtime.handle().clone()), copy);
@@ -65,7 +65,7 @@ pub(crate) fn back_up(
         )),
     }
     for (name, why) in &report.failed {
-        output::notice(format!("`{name}` was not backed up: {why}"));
+        output::notice(format!("`{name}` {why}"));
     }
     Ok(ExitCode::from(u8::from(!report.failed.is_empty())))
 }

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::process::ExitCode;
 
+use futures_util::future::OptionFuture;
 use glidefs_volume::{Bucket, Keyslots, Metered, VerifyReport, VolumeState};
 use world::linux::LinuxWorld;
 
@@ -22,22 +23,40 @@ pub(super) fn with_bucket<T: 'static>(
     action: &str,
     work: impl AsyncFnOnce(Bucket<LinuxWorld>) -> Result<T, Box<dyn Error>> + 'static,
 ) -> Result<T, Failure> {
+    with_buckets(config, None, action, async |bucket, _| work(bucket).await)
+}
+
+/// Like [`with_bucket`], and also opens a backup copy for reading.
+pub(super) fn with_buckets<T: 'static>(
+    config: &FullConfig,
+    copy: Option<&FullConfig>,
+    action: &str,
+    work: impl AsyncFnOnce(Bucket<LinuxWorld>, Option<Bucket<LinuxWorld>>) -> Result<T, Box<dyn Error>>
+    + 'static,
+) -> Result<T, Failure> {
     let runtime = edge()?;
-    let store = StoreSettings::new(config)
-        .open(runtime.handle().clone())
-        .map_err(Failure::unusable)?;
-    let settings = settings::bucket(config);
+    let open = |config: &FullConfig| {
+        let store = StoreSettings::new(config).open(runtime.handle().clone());
+        Ok::<_, Failure>((store.map_err(Failure::unusable)?, settings::bucket(config)))
+    };
+    let ((store, settings), copy) = (open(config)?, copy.map(open).transpose()?);
     let outcome = world::linux::run(linux(runtime.handle().clone()), |world: LinuxWorld| {
         Box::pin(async move {
             // Opening an empty prefix would initialize it.
             Keyslots::read(&world, &store, None).await?;
-            let bucket = Box::pin(Bucket::open(
-                world.clone(),
-                Metered::new(world, store),
-                settings,
-            ))
-            .await?;
-            Box::pin(work(bucket)).await
+            let metered = |store| Metered::new(world.clone(), store);
+            let bucket = Bucket::open_as_allowed(world.clone(), metered(store), settings);
+            let bucket = Box::pin(bucket).await?;
+            let copy = copy.map(|(store, settings)| {
+                Box::pin(Bucket::open_to_read(
+                    world.clone(),
+                    metered(store),
+                    settings,
+                ))
+            });
+            let copy = OptionFuture::from(copy).await.transpose();
+            let copy = copy.map_err(|error| format!("cannot open the copy: {error}"))?;
+            Box::pin(work(bucket, copy)).await
         })
     });
     runtime.shutdown_timeout(EDGE_END_WAIT_MAX);
@@ -67,7 +86,7 @@ pub(crate) fn verify(config: &FullConfig, name: &str, json: bool) -> Result<Exit
         let verdict = match report.damaged.is_empty() {
             true => "no damage".to_owned(),
             false => format!(
-                "{} damaged; `glidefs repair` copies the rest to a new volume (docs/runbooks/volume-vanished.md)",
+                "{} damaged; `glidefs repair` heals it, or copies the rest to a new volume (docs/runbooks/volume-vanished.md)",
                 bytes_text(report.damaged_bytes)
             ),
         };

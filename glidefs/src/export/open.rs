@@ -19,7 +19,7 @@ use std::rc::Rc;
 use blockcache::{CacheError, CacheVolume, Epoch, Id, LocalVolume, Opened};
 use futures_util::future::join_all;
 use glidefs_nbd::device::ConnectError;
-use glidefs_volume::{Members, Owner, RootView, Volume, VolumeError};
+use glidefs_volume::{Members, Owner, RootView, Volume, VolumeError, VolumeState};
 use world::World;
 
 use super::context::ShardContext;
@@ -32,6 +32,7 @@ use super::read::fork_base::Base;
 use super::read::read_only::{self, Reading};
 use super::registry::check_name;
 use super::{Export, Parts, Role, journal};
+use crate::control::HEAD;
 use decide::{Joint, Ours, Plan, Records, Refusal, Seen, decide, join};
 use options::{OpenOptions, Purpose};
 use refusals::{check_named, refused, unavailable, unfit_text};
@@ -197,6 +198,10 @@ impl<W: World> ShardContext<W> {
             over_deleted: options.over_deleted,
         };
         let plan = decide(seen, ours);
+        let is_reader = options.purpose == Purpose::Serve && self.lazy_bucket.is_read_only();
+        if is_reader && matches!(plan, Plan::Take { .. }) {
+            return Plan::ReadOnly;
+        }
         let (Plan::ReadOnly, Some(force), Some(root)) = (&plan, options.force, root) else {
             return plan;
         };
@@ -662,7 +667,9 @@ impl<W: World> ShardContext<W> {
         owner: Option<&Volume<W>>,
     ) -> Result<Volume<W>, ConnectError> {
         check_name(volume)?;
-        check_name(snapshot)?;
+        if snapshot != HEAD {
+            check_name(snapshot)?;
+        }
         let name = format!("{volume}@{snapshot}");
         let failed = |error: VolumeError| match error {
             VolumeError::Vanished { .. } => ConnectError::Unknown(format!(
@@ -672,6 +679,13 @@ impl<W: World> ShardContext<W> {
         };
         let bucket = self.lazy_bucket.bucket().await.map_err(failed)?;
         let opened = match owner {
+            _ if snapshot == HEAD => {
+                let opened = Box::pin(bucket.open_volume(volume)).await;
+                let has_data = |it: &Volume<W>| {
+                    matches!(it.root().state, VolumeState::Open | VolumeState::Detached)
+                };
+                opened.map(|it| Some(it).filter(has_data))
+            }
             Some(owner) => Box::pin(owner.open_snapshot(snapshot)).await,
             None => Box::pin(bucket.open_snapshot(volume, snapshot)).await,
         };

@@ -7,7 +7,12 @@ fn text() -> String {
     let meters = testing::meters(1000, vec![testing::export("vm-a")]);
     let mut journal = crate::control::DurabilityDocument::default();
     journal.name = "vm-a".to_owned();
-    render_with_journals(meters, Process::default(), vec![journal])
+    render_all(
+        meters,
+        Process::default(),
+        vec![journal],
+        Some(Default::default()),
+    )
 }
 
 #[test]

@@ -333,7 +333,7 @@ async fn flatten<W: World>(
 }
 
 /// Aborts the collection, which can take hours, if a delete, restore or shutdown is waiting.
-fn may_go_on<W: World>(registry: &Registry<W>, export: &Export<W>) -> Answer<()> {
+pub(super) fn may_go_on<W: World>(registry: &Registry<W>, export: &Export<W>) -> Answer<()> {
     let goes = export.role() == Role::ReadWrite && !export.orders.is_leaving();
     if goes && !registry.context().closing.get() {
         return Ok(());
@@ -350,7 +350,7 @@ fn flat_note(flattened: &Flattened) -> Option<String> {
     ))
 }
 
-async fn publish_edits<W: World>(export: &Export<W>, volume: &Volume<W>) -> Answer<()> {
+pub(super) async fn publish_edits<W: World>(export: &Export<W>, volume: &Volume<W>) -> Answer<()> {
     match volume.has_edits() {
         true => carry(export).await,
         false => Ok(()),

@@ -47,6 +47,12 @@ pub(super) async fn perform<W: World>(
                 Box::pin(super::warm::set_cache(registry, &name, setting)).await,
             );
         }
+        PlacementRequest::Heal(name, wanted, reply) => {
+            responder.send(
+                reply,
+                Box::pin(super::heal::run(registry, &name, &wanted)).await,
+            );
+        }
         PlacementRequest::Durability(name, mode, reply) => {
             let status = super::durability::request(registry, &name, mode.map(Into::into)).await;
             responder.send(reply, status.map(Into::into));

@@ -130,6 +130,14 @@ pub(crate) struct Target {
     pub(crate) hash: Hash,
 }
 
+impl Target {
+    /// The frame's stored bytes, unless the object is too short.
+    pub(crate) fn within(&self, object: &Bytes) -> Option<Bytes> {
+        let stored = object.get(self.offset as usize..)?;
+        Some(object.slice_ref(stored.get(..self.stored as usize)?))
+    }
+}
+
 /// The full or truncated BLAKE3 hash of a frame's stored bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hash {
@@ -138,7 +146,7 @@ pub(crate) enum Hash {
 }
 
 impl Hash {
-    fn fits(&self, bytes: &[u8]) -> bool {
+    pub(crate) fn fits(&self, bytes: &[u8]) -> bool {
         let hash = blake3::hash(bytes);
         match self {
             Self::Half(half) => hash.as_bytes().starts_with(half),

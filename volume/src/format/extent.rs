@@ -4,6 +4,9 @@ use std::ops::Range;
 
 use blockcache::{Epoch, FillKey, Id, PageNo, PageRange};
 
+use super::container::{Frame, Hash, Kind, Target};
+use super::segment::plain_len;
+
 /// Maximum pages per frame (rule 27).
 pub const FRAME_PAGES_MAX: u64 = 32;
 /// Maximum pages per volume (2^60 bytes), so that sums cannot overflow.
@@ -58,6 +61,25 @@ impl Extent {
 
     pub fn end(&self) -> u64 {
         self.pages.end.0
+    }
+
+    /// The frame that holds the extent. `None` for a zero extent.
+    pub(crate) fn frame(&self) -> Option<Target> {
+        let spot = self.spot?;
+        let pages = spot.frame_range(self.pages.start);
+        Some(Target {
+            kind: Kind::Segment,
+            object: spot.segment,
+            offset: spot.offset,
+            stored: spot.stored,
+            frame: Frame {
+                number: spot.number,
+                pages,
+                codec: spot.codec,
+                plain: plain_len(pages),
+            },
+            hash: Hash::Half(spot.hash),
+        })
     }
 
     /// The frame's key in the fill cache. `None` for a zero extent.

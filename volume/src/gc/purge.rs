@@ -86,6 +86,16 @@ impl<W: World> Bucket<W> {
         }
     }
 
+    /// Tombstones a volume whose owner is presumed dead. Does nothing if the root has changed.
+    pub(crate) async fn discard(
+        &self,
+        name: &VolumeName,
+        base: &Stored,
+    ) -> Result<(), VolumeError> {
+        let root = self.tombstone(&base.root);
+        Box::pin(self.swap(name, base, root)).await.map(drop)
+    }
+
     /// The tombstone that replaces `root`.
     fn tombstone(&self, root: &Root) -> Root {
         let mut tomb = Root {

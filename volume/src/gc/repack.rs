@@ -25,10 +25,9 @@ use world::World;
 use super::ledger::{Entry, Ledger, ObjectId};
 use super::ledger_store::tables;
 use super::maintenance::MaintenanceConfig;
-use crate::format::container::{Frame, Hash, Kind, Target};
+use crate::format::container::Kind;
 use crate::format::extent::{Extent, FRAME_PAGES_MAX, ObjectName};
 use crate::format::root::TailSegment;
-use crate::format::segment::plain_len;
 use crate::map::compact::{Cursor, MergeInput, READ_AHEAD_BYTES};
 use crate::map::merge::{Step, decide};
 use crate::map::runs::Run;
@@ -345,7 +344,7 @@ fn or_noted<T>(
 }
 
 /// Splits the extents into one slice per new segment.
-fn segments(extents: &[Extent]) -> Vec<&[Extent]> {
+pub(crate) fn segments(extents: &[Extent]) -> Vec<&[Extent]> {
     let (mut segments, mut from, mut pages) = (Vec::new(), 0, 0);
     for (at, extent) in extents.iter().enumerate() {
         let more = extent.pages.pages();
@@ -407,20 +406,7 @@ fn part_of<W: World>(
     extent: &Extent,
 ) -> Result<FramePart, VolumeError> {
     let spot = extent.spot.expect("only data is left of a segment");
-    let pages = spot.frame_range(extent.pages.start);
-    let target = Target {
-        kind: Kind::Segment,
-        object: spot.segment,
-        offset: spot.offset,
-        stored: spot.stored,
-        frame: Frame {
-            number: spot.number,
-            pages,
-            codec: spot.codec,
-            plain: plain_len(pages),
-        },
-        hash: Hash::Half(spot.hash),
-    };
+    let target = extent.frame().expect("it has a frame");
     let short = || {
         reader.damaged(
             Kind::Segment,

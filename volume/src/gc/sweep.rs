@@ -69,7 +69,7 @@ struct Place {
 
 pub(crate) struct Found {
     key: String,
-    id: ObjectId,
+    pub(crate) id: ObjectId,
     pub(crate) epoch: u64,
     bytes: u64,
 }

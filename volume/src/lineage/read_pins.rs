@@ -92,22 +92,38 @@ impl<W: World> Volume<W> {
     }
 
     async fn put_read_pin(&self, host: &str) -> Result<String, VolumeError> {
-        let bucket = &self.inner.bucket;
-        let content = {
-            let state = self.inner.state.borrow();
-            let content = &state.stored.root.content;
-            (content.cut_epoch, content.cut_seq)
+        let pin = {
+            let root = &self.inner.state.borrow().stored.root;
+            self.inner.bucket.read_pin(root, host)
         };
-        let pin = Pin {
-            child: bucket.world().random_id(),
-            name: self.inner.name.to_string(),
-            cut: Some(content),
+        self.inner.bucket.store_read_pin(&pin).await
+    }
+}
+
+impl<W: World> Bucket<W> {
+    /// Pins the cut of a root. That protects those of its objects that the newest root still references, so the caller
+    /// must cope with the others being deleted.
+    pub(crate) async fn pin_cut(&self, root: &Root, host: &str) -> Result<ReadPin<W>, VolumeError> {
+        let key = self.store_read_pin(&self.read_pin(root, host)).await?;
+        Ok(ReadPin {
+            bucket: self.clone(),
+            held: vec![Held { key, before: None }],
+        })
+    }
+
+    fn read_pin(&self, root: &Root, host: &str) -> Pin {
+        Pin {
+            child: self.world().random_id(),
+            name: root.name.clone(),
+            cut: Some((root.content.cut_epoch, root.content.cut_seq)),
             over: None,
-            reader: Some(Reader::new(host, bucket.world().unix_time().0)),
-        };
-        let key = pin.key(self.inner.name.as_str());
-        let body = Bytes::from(pin.encode(bucket.root_mac()));
-        retry::create(bucket.world(), bucket.store(), &key, body).await?;
+            reader: Some(Reader::new(host, self.world().unix_time().0)),
+        }
+    }
+
+    async fn store_read_pin(&self, pin: &Pin) -> Result<String, VolumeError> {
+        let (key, body) = (pin.key(&pin.name), pin.encode(self.root_mac()));
+        retry::create(self.world(), self.store(), &key, Bytes::from(body)).await?;
         Ok(key)
     }
 }
@@ -116,6 +132,10 @@ impl<W: World> Members<W> {
     /// Pins every member's cut, then rereads the roots. `None` if they no longer reference all the pinned data.
     pub async fn pin_to_read(&self, host: &str) -> Result<Option<ReadPin<W>>, VolumeError> {
         let bucket = self.asked().inner.bucket.clone();
+        if bucket.is_read_only() {
+            let held = Vec::new();
+            return Ok(Some(ReadPin { bucket, held }));
+        }
         let pins = self
             .volumes()
             .iter()

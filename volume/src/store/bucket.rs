@@ -7,17 +7,17 @@ use std::sync::Arc;
 use blockcache::Id;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
-use world::store::Part;
 use world::sync::Semaphore;
-use world::{Store, StoreError, StoreErrorKind, World};
+use world::{Store, StoreErrorKind, World};
 use zeroize::Zeroizing;
 
 use super::buffer_pool::BufferPool;
 use super::hedge::Hedge;
 use super::metered::Metered;
+use super::prefix_keys::{adopt_plain, open_keyring, unlock};
 use super::reader::{Reader, Volumes};
 use super::{probe, retry};
-use crate::crypto::keyring::{Fresh, Keyring, KeyringCost, PrefixKeys, slot_id};
+use crate::crypto::keyring::{KeyringCost, PrefixKeys};
 use crate::crypto::keys::Secret;
 use crate::crypto::rollback;
 use crate::format::compression::Compression;
@@ -27,7 +27,7 @@ use crate::format::name::{KEYRING, VOLUMES, VolumeName};
 use crate::format::root::{
     Content, DataKey, NamedVolume, Root, RootOwner, State, Stored, TailSegment,
 };
-use crate::format::{envelope, root, segment};
+use crate::format::segment;
 use crate::gc::ledger::Ledger;
 use crate::group::GROUPS;
 use crate::lineage::ancestry::KnownParents;
@@ -184,7 +184,7 @@ impl<W: World> Bucket<W> {
     pub async fn open(
         world: W,
         store: Metered<W>,
-        config: BucketConfig,
+        mut config: BucketConfig,
     ) -> Result<Self, VolumeError> {
         if probe::probe(&world, &store).await?.keeps_versions {
             tracing::warn!("the bucket is versioned: {}", versions_hint(&config.place));
@@ -192,8 +192,60 @@ impl<W: World> Bucket<W> {
         if store.checks_before_replace() {
             tracing::warn!("{IF_MATCH_HINT}");
         }
-        let password = config.password.map(Zeroizing::new);
+        let password = config.password.take().map(Zeroizing::new);
         let keys = open_keyring(&world, &store, password, config.cost).await?;
+        Ok(Self::with_keys(world, store, &config, keys))
+    }
+
+    /// Opens a prefix that has a keyring, without any write. The handle refuses writes, so its readers hold no pins, and
+    /// fail if the owner deletes the data that they read.
+    pub async fn open_to_read(
+        world: W,
+        store: Metered<W>,
+        mut config: BucketConfig,
+    ) -> Result<Self, VolumeError> {
+        let Some((keyring, _)) = rollback::read(&world, &store).await? else {
+            return Err(VolumeError::Key(format!(
+                "object `{KEYRING}` is missing: no server has used this store; check its URL"
+            )));
+        };
+        let password = config.password.take().map(Zeroizing::new);
+        let keys = unlock(&world, keyring, password).await?;
+        Ok(Self::with_keys(world, store.read_only(), &config, keys))
+    }
+
+    /// [`Self::open`], or [`Self::open_to_read`] if the store refuses that.
+    pub async fn open_as_allowed(
+        world: W,
+        store: Metered<W>,
+        config: BucketConfig,
+    ) -> Result<Self, VolumeError> {
+        let opening = Self::open(world.clone(), store.clone(), config.clone());
+        match Box::pin(opening).await {
+            Err(VolumeError::Store(error)) if probe::is_write_denied(&error) => {
+                match Box::pin(Self::open_to_read(world, store, config)).await {
+                    Ok(bucket) => {
+                        tracing::warn!(%error, "the store refuses writes, so it is opened read-only");
+                        Ok(bucket)
+                    }
+                    Err(password @ VolumeError::Password(_)) => Err(password),
+                    Err(_) => Err(error.into()),
+                }
+            }
+            opened => opened,
+        }
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.store.is_read_only()
+    }
+
+    fn with_keys(
+        world: W,
+        store: Metered<W>,
+        config: &BucketConfig,
+        keys: Option<PrefixKeys>,
+    ) -> Self {
         let shared = Rc::new(Shared {
             compression: config.compression,
             keys,
@@ -206,13 +258,13 @@ impl<W: World> Bucket<W> {
             #[cfg(feature = "planted")]
             planted: config.planted,
         });
-        Ok(Self {
+        Self {
             world,
             store,
             shared,
             cache: None,
             wakes: Rc::default(),
-        })
+        }
     }
 
     /// Checks whether [`Bucket::open`] would succeed. Creates no keyring, so the first start still decides whether a
@@ -497,13 +549,8 @@ impl<W: World> Bucket<W> {
 
     pub(crate) async fn load(&self, stored: Stored) -> Result<Loaded, VolumeError> {
         self.parents().opened(&stored.root);
-        let volumes = Rc::new(Volumes::new(&stored.root, self.shared.keys.as_ref())?);
-        let reader = Reader {
-            bucket: self.clone(),
-            volumes: Rc::clone(&volumes),
-            cache: None,
-            inline: stored.root.content.inline.clone(),
-        };
+        let reader = Reader::of(self, &stored.root)?;
+        let volumes = Rc::clone(&reader.volumes);
         let content = &stored.root.content;
         let (map, tail) = futures_util::future::try_join(
             load_map(&reader, content.map.as_ref()),
@@ -584,121 +631,7 @@ pub(crate) async fn load_segment<W: World>(
         .map_err(|what| reader.damaged(Kind::Segment, reference.name(), what))
 }
 
-async fn open_keyring<W: World>(
-    world: &W,
-    store: &impl Store,
-    password: Option<Zeroizing<String>>,
-    cost: KeyringCost,
-) -> Result<Option<PrefixKeys>, VolumeError> {
-    for attempt in 0..retry::ATTEMPTS_MAX {
-        if let Some((keyring, _)) = rollback::read(world, store).await? {
-            let keys = unlock(world, keyring.clone(), password).await?;
-            // Not fatal: until this succeeds, only detection of a rollback to the previous keyring is lost.
-            if let Err(error) = rollback::catch_up(world, store, &keyring).await {
-                tracing::warn!(%error, "cannot record that `glidefs key` replaced the previous keyring; retrying at the next start");
-            }
-            return Ok(keys);
-        }
-        if let Begun::Ours(keys) = begin_prefix(world, store, password.clone(), cost).await? {
-            return Ok(keys);
-        }
-        // Another server won the race, or the store reported a spurious conflict.
-        if attempt > 0 {
-            retry::back_off(world, attempt, None).await;
-        }
-    }
-    Err(VolumeError::Store(StoreError {
-        operation: "create",
-        key: KEYRING.to_owned(),
-        kind: StoreErrorKind::Retry,
-        message: "the store reports that the object exists but never returns it".to_owned(),
-        retry_after: None,
-    }))
-}
-
-async fn unlock<W: World>(
-    world: &W,
-    keyring: Keyring,
-    password: Option<Zeroizing<String>>,
-) -> Result<Option<PrefixKeys>, VolumeError> {
-    let unlocking = world.compute(move || keyring.unlock(password.as_ref().map(|it| it.as_str())));
-    unlocking.await
-}
-
-enum Begun {
-    Ours(Option<PrefixKeys>),
-    Theirs,
-}
-
-async fn begin_prefix<W: World>(
-    world: &W,
-    store: &impl Store,
-    password: Option<Zeroizing<String>>,
-    cost: KeyringCost,
-) -> Result<Begun, VolumeError> {
-    if let Some(found) = first_key(world, store, VOLUMES, None).await? {
-        adopt_plain(world, store, &found, password.is_some()).await?;
-    }
-    let mut key = [0; 32];
-    world.fill_random(&mut key);
-    let fresh = Fresh {
-        prefix: world.random_id(),
-        slot: slot_id(world.random_id(), world.unix_time()),
-        salt: world.random_id(),
-        key: Secret::new(key),
-    };
-    let made = world.compute(move || {
-        let (keyring, keys) = Keyring::new(&fresh, password.as_ref().map(|it| it.as_str()), cost);
-        (Bytes::from(keyring.encode()), keys)
-    });
-    let (body, keys) = made.await;
-    let mut attempt = 0;
-    loop {
-        match store.create(KEYRING, body.clone()).await {
-            Ok(_) => return Ok(Begun::Ours(keys)),
-            Err(error) if error.kind == StoreErrorKind::Conflict => return Ok(Begun::Theirs),
-            Err(error) if retry::may_repeat(&error, attempt) => {
-                retry::back_off(world, attempt, error.retry_after).await;
-                attempt += 1;
-            }
-            Err(error) => return Err(error.into()),
-        }
-    }
-}
-
-/// Checks that a lost keyring can be recreated for existing volumes. That is possible only for an unencrypted prefix,
-/// whose keyring holds no secret.
-async fn adopt_plain<W: World>(
-    world: &W,
-    store: &impl Store,
-    found: &str,
-    encrypt: bool,
-) -> Result<(), VolumeError> {
-    let lost = |why: &str| {
-        Err(VolumeError::Key(format!(
-            "object `{KEYRING}` is missing, but `{found}` exists: {why}; restore `{KEYRING}` from \
-             a copy or an older version (docs/runbooks/keyring-lost.md)"
-        )))
-    };
-    if encrypt {
-        return lost("a new keyring cannot decrypt existing data");
-    }
-    let name = found.strip_prefix(VOLUMES).unwrap_or(found);
-    let root = format!("{VOLUMES}{}/root", name.split('/').next().unwrap_or(name));
-    let object = match retry::get(world, store, &root, Part::All).await {
-        Ok(object) => object,
-        Err(error) if error.kind == StoreErrorKind::NotFound => {
-            return lost("its volume has no root, so it may be encrypted");
-        }
-        Err(error) => return Err(error.into()),
-    };
-    match root::ENVELOPE.check_of(&root, &object.bytes)? {
-        envelope::Check::Hash => Ok(()),
-        envelope::Check::Mac => lost("its volume is encrypted"),
-    }
-}
-
-async fn first_key<W: World>(
+pub(super) async fn first_key<W: World>(
     world: &W,
     store: &impl Store,
     prefix: &str,

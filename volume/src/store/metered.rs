@@ -1,11 +1,12 @@
-//! Wraps the store to record each request's kind, outcome, latency and volume. Responses pass through unchanged.
+//! Wraps the store to record each request's kind, outcome, latency and volume. Responses pass through unchanged, but a
+//! read-only handle refuses writes.
 
 use std::rc::Rc;
 
 use bytes::Bytes;
 use world::meter::store::{Done, Kind, Outcome, StoreMeter};
 use world::store::Part;
-use world::{ETag, Listed, Object, Store, StoreError, World};
+use world::{ETag, Listed, Object, Store, StoreError, StoreErrorKind, World};
 
 use crate::format::name::VOLUMES;
 
@@ -16,6 +17,7 @@ pub struct Metered<W: World> {
     store: W::Store,
     meter: Rc<StoreMeter>,
     throttled_until: Rc<std::cell::Cell<world::Instant>>,
+    is_read_only: bool,
 }
 
 /// One request.
@@ -41,6 +43,32 @@ impl<W: World> Metered<W> {
             store,
             meter: Rc::default(),
             throttled_until: Rc::default(),
+            is_read_only: false,
+        }
+    }
+
+    /// No write may reach a store whose preconditions were not probed.
+    pub(crate) fn read_only(self) -> Self {
+        Self {
+            is_read_only: true,
+            ..self
+        }
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.is_read_only
+    }
+
+    fn check_writable(&self, operation: &'static str, key: &str) -> Result<(), StoreError> {
+        match self.is_read_only {
+            false => Ok(()),
+            true => Err(StoreError {
+                operation,
+                key: key.to_owned(),
+                kind: StoreErrorKind::Refused,
+                message: "the store is open read-only; use credentials that may write".to_owned(),
+                retry_after: None,
+            }),
         }
     }
 
@@ -89,6 +117,7 @@ impl<W: World> Store for Metered<W> {
     }
 
     async fn create(&self, key: &str, body: Bytes) -> Result<ETag, StoreError> {
+        self.check_writable("create", key)?;
         let len = body.len();
         let request = self.store.create(key, body);
         let asked = asked(Kind::Create, key, len);
@@ -96,6 +125,7 @@ impl<W: World> Store for Metered<W> {
     }
 
     async fn replace(&self, key: &str, seen: &ETag, body: Bytes) -> Result<ETag, StoreError> {
+        self.check_writable("replace", key)?;
         let len = body.len();
         let request = self.store.replace(key, seen, body);
         let asked = asked(Kind::Replace, key, len);
@@ -114,6 +144,7 @@ impl<W: World> Store for Metered<W> {
     }
 
     async fn delete(&self, key: &str) -> Result<(), StoreError> {
+        self.check_writable("delete", key)?;
         let request = self.store.delete(key);
         let asked = asked(Kind::Delete, key, 0);
         self.count(asked, request, |()| 0).await

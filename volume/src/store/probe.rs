@@ -69,6 +69,11 @@ pub(crate) async fn probe<W: World>(world: &W, store: &impl Store) -> Result<Pro
     }
 }
 
+/// Whether the store refused the probe's write, which is not the same as lacking a capability.
+pub(crate) fn is_write_denied(error: &StoreError) -> bool {
+    error.kind == StoreErrorKind::Refused && error.operation == "create"
+}
+
 /// Probe keys are unique, so a conflict means that requests are being duplicated in transit. That is transient, not a
 /// missing capability.
 fn as_temporary(error: StoreError) -> StoreError {

@@ -199,6 +199,21 @@ pub(crate) struct Reader<W: World> {
 }
 
 impl<W: World> Reader<W> {
+    /// A reader without a cache, for the states of a root.
+    pub(crate) fn of(bucket: &Bucket<W>, root: &Root) -> Result<Self, VolumeError> {
+        Ok(Self {
+            bucket: bucket.clone(),
+            volumes: Volumes::new(root, bucket.prefix_keys())?.into(),
+            cache: None,
+            inline: root.content.inline.clone(),
+        })
+    }
+
+    pub(crate) fn missing(&self, key: &str) -> VolumeError {
+        let (key, root) = (key.to_owned(), self.volumes.root_key());
+        VolumeError::Missing { key, root }
+    }
+
     /// Fetches and decodes a frame.
     pub(crate) async fn frame(&self, target: Target) -> Result<Vec<u8>, VolumeError> {
         let stored = target.offset..target.offset + target.stored;
@@ -231,10 +246,7 @@ impl<W: World> Reader<W> {
         };
         let got = match retry::read(world, get).await {
             Ok(got) => got.bytes,
-            Err(error) if error.kind == StoreErrorKind::NotFound => {
-                let root = self.volumes.root_key();
-                return Err(VolumeError::Missing { key, root });
-            }
+            Err(error) if error.kind == StoreErrorKind::NotFound => return Err(self.missing(&key)),
             Err(error) if error.kind == StoreErrorKind::Refused => {
                 return Err(self.refused(error, u64::from(range.end)).await);
             }

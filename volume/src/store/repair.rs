@@ -8,6 +8,7 @@
 //! map index           a map rebuilt from its parts and an earlier index   the whole volume, as uncertain
 //! ```
 
+mod heal;
 mod rebuild;
 
 use std::cell::RefCell;
@@ -18,21 +19,22 @@ use blockcache::{Id, PAGE_BYTES, PageRange, Seq};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
-use world::World;
+use world::{ETag, UnixTime, World};
 
 use super::bucket::{Loaded, load_map, load_segment, vanished};
-use super::reader::{Reader, Volumes};
-use crate::format::root::{Content, State};
-use crate::map::lookup::{WINDOW_PAGES, add, gaps};
+use super::reader::Reader;
+use super::verify::{SEGMENTS_MAX, Suspects, intact};
+use crate::format::root::{Content, Root, State, Stored};
+use crate::map::lookup::{add, gaps};
 use crate::map::tail::Tail;
 use crate::{
-    Bucket, DamagedRange, Extent, FrameContent, Hold, Owner, PlainFrame, Publish, Uploaded,
-    VerifyReport, Volume, VolumeError, VolumeName, VolumeState,
+    Bucket, DamagedRange, Extent, FrameContent, Hold, Owner, PlainFrame, Publish,
+    SEGMENT_ENTRIES_MAX, Uploaded, VerifyReport, Volume, VolumeError, VolumeName, VolumeState,
 };
 
-/// Windows of 16 MiB that are copied concurrently, and per publish.
-const COPIES_MAX: usize = 4;
-const WINDOWS_PER_PUBLISH: usize = 32;
+const SEGMENTS_PER_PUBLISH: usize = 32;
+/// The owner of a copy until it is complete.
+const UNFINISHED: &str = "an unfinished glidefs repair";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
@@ -70,6 +72,8 @@ pub struct Repair<W: World> {
     lost_writes: Vec<LostWrites>,
     data: RefCell<VerifyReport>,
     uncertain: RefCell<VerifyReport>,
+    /// Any damage is an error.
+    is_strict: bool,
 }
 
 impl<W: World> Repair<W> {
@@ -98,13 +102,70 @@ impl<W: World> Repair<W> {
             })?;
             (stored.root.size_bytes, stored.root.content) = (found.size_bytes, found.content);
         }
-        let volumes = Rc::new(Volumes::new(&stored.root, bucket.prefix_keys())?);
-        let reader = Reader {
-            bucket: bucket.clone(),
-            volumes: Rc::clone(&volumes),
-            cache: None,
-            inline: stored.root.content.inline.clone(),
+        Box::pin(Self::of(bucket, name, stored, rewind)).await
+    }
+
+    /// Opens `VOLUME` or `VOLUME@SNAPSHOT` in a backup copy: its newest state there, or the newest that was published
+    /// `until` a time. That may be one that the source has deleted. [`Self::copy_into`] then fails on any damage.
+    pub async fn open_copy(
+        copy: &Bucket<W>,
+        state: &str,
+        until: Option<UnixTime>,
+    ) -> Result<Self, VolumeError> {
+        let (name, snapshot) = state
+            .split_once('@')
+            .map_or((state, None), |(name, it)| (name, Some(it)));
+        let name = VolumeName::parse(name)?;
+        let state_of = |root: &Root| {
+            let found = match snapshot {
+                None => (root.size_bytes, root.content.clone()),
+                Some(name) => {
+                    let snapshot = root.snapshots.iter().find(|it| it.name == name)?;
+                    (snapshot.size_bytes, snapshot.content.clone())
+                }
+            };
+            until
+                .is_none_or(|it| found.1.cut_time_ms <= it.0)
+                .then_some(found)
         };
+        let found = Box::pin(copy.copied_root(&name, |it| state_of(it).is_some())).await?;
+        let mut root = found.ok_or_else(|| {
+            let when = until.map(|it| format!(" from {it} or earlier"));
+            VolumeError::Invalid(format!(
+                "the copy has no `{state}`{}; check the name, and how long the copy keeps deleted data",
+                when.unwrap_or_default()
+            ))
+        })?;
+        (root.size_bytes, root.content) = state_of(&root).expect("it was selected");
+        // The handle never writes, so it needs no version.
+        let stored = Stored::own(root, ETag(String::new()));
+        let mut restore = Box::pin(Self::of(copy, name, stored, false)).await?;
+        restore.is_strict = true;
+        restore.check_strict().map(|()| restore)
+    }
+
+    fn check_strict(&self) -> Result<(), VolumeError> {
+        let (data, uncertain) = (self.data.borrow(), self.uncertain.borrow());
+        let ranges = data.damaged.iter().chain(&uncertain.damaged);
+        let mut causes = ranges
+            .map(|it| &it.error)
+            .chain(self.lost_writes.iter().map(|it| &it.error));
+        match causes.next().filter(|_| self.is_strict) {
+            None => Ok(()),
+            Some(cause) => Err(VolumeError::Invalid(format!(
+                "the copy is damaged, so nothing was restored; choose another state: {cause}"
+            ))),
+        }
+    }
+
+    async fn of(
+        bucket: &Bucket<W>,
+        name: VolumeName,
+        stored: Stored,
+        rewind: bool,
+    ) -> Result<Self, VolumeError> {
+        let reader = Reader::of(bucket, &stored.root)?;
+        let volumes = Rc::clone(&reader.volumes);
         let (map, uncertain) =
             match readable(load_map(&reader, stored.root.content.map.as_ref()).await)? {
                 Ok(map) => (map, VerifyReport::default()),
@@ -137,6 +198,7 @@ impl<W: World> Repair<W> {
             lost_writes,
             data: RefCell::default(),
             uncertain: uncertain.into(),
+            is_strict: false,
         })
     }
 
@@ -145,52 +207,37 @@ impl<W: World> Repair<W> {
         &self.source
     }
 
-    /// Creates the copy, which no server can write until it is complete. `progress` gets the offset reached.
+    /// Creates the copy, which no server can write until it is complete. `progress` gets a position between zero and the
+    /// volume's size.
     pub async fn copy_to(
         &self,
         name: &str,
         progress: &dyn Fn(u64),
     ) -> Result<RepairReport, VolumeError> {
-        let (bucket, root) = (&self.reader.bucket, self.source.root());
-        let random = || Id(bucket.world().random_id());
+        Box::pin(self.copy_into(&self.reader.bucket, name, progress)).await
+    }
+
+    /// Like [`Self::copy_to`], in any bucket. Replaces an unfinished copy of that name.
+    pub async fn copy_into(
+        &self,
+        bucket: &Bucket<W>,
+        name: &str,
+        progress: &dyn Fn(u64),
+    ) -> Result<RepairReport, VolumeError> {
+        discard_unfinished(bucket, name).await?;
+        let (root, random) = (self.source.root(), || Id(bucket.world().random_id()));
         let owner = Owner {
             cache: random(),
-            host: "an unfinished glidefs repair".to_owned(),
+            host: UNFINISHED.to_owned(),
         };
         let target = Box::pin(bucket.create(name, root.size_bytes, &owner, random())).await?;
-        let mut unmapped = Vec::new();
-        for window in self.windows() {
-            Box::pin(self.extents(window, &BTreeMap::new(), &mut unmapped)).await?;
+        Box::pin(self.fill(&target, progress)).await?;
+        if let Err(error) = self.check_strict() {
+            discard_unfinished(bucket, name).await?;
+            Box::pin(bucket.bury(name, &|_| ())).await?;
+            return Err(error);
         }
-        unmapped
-            .iter()
-            .for_each(|(pages, error)| self.uncertain.borrow_mut().add(*pages, error));
-        let found = Box::pin(rebuild::extents(
-            &self.source,
-            unmapped.iter().map(|it| it.0),
-        ))
-        .await?;
-
-        let (mut windows, mut state) = (self.windows().peekable(), VolumeState::Open);
-        while state == VolumeState::Open {
-            let copies =
-                stream::iter(windows.by_ref().take(WINDOWS_PER_PUBLISH)).map(async |window| {
-                    progress(window.start.byte());
-                    let extents = Box::pin(self.extents(window, &found, &mut Vec::new())).await?;
-                    Box::pin(self.copy(&extents, &target)).await
-                });
-            let segments = copies.buffered(COPIES_MAX).try_concat().await?;
-            state = windows
-                .peek()
-                .map_or(VolumeState::Detached, |_| VolumeState::Open);
-            let change = Publish {
-                segments,
-                state: Some(state),
-                ..Publish::of_cut(random(), Seq(target.root().cut.0 + 1))
-            };
-            target.install(Box::pin(target.publish(&change)).await?);
-            Box::pin(target.compact_map()).await?;
-        }
+        Box::pin(publish(&target, Vec::new(), VolumeState::Detached)).await?;
         let mut data = self.data.take();
         data.damaged.sort_by_key(|it| it.offset);
         Ok(RepairReport {
@@ -204,18 +251,48 @@ impl<W: World> Repair<W> {
         })
     }
 
-    /// The windows that may hold data.
-    fn windows(&self) -> impl Iterator<Item = PageRange> {
-        let mut rest = PageRange::touched_by(0, self.source.root().size_bytes);
-        std::iter::from_fn(move || {
-            let start = self.source.first_mapped(rest)?;
-            let window = PageRange::new(
-                start,
-                (start + 1).next_multiple_of(WINDOW_PAGES).min(rest.end.0),
-            );
-            rest.start = window.end;
-            Some(window)
-        })
+    async fn fill(&self, target: &Volume<W>, progress: &dyn Fn(u64)) -> Result<(), VolumeError> {
+        let (source, mut unmapped) = (&self.source, Vec::new());
+        let scanned = readable(Box::pin(source.live_frames()).await)?;
+        let (has_lost_map, mut live) = (scanned.is_err(), scanned.unwrap_or_default());
+        for window in source.windows().take_while(|_| has_lost_map) {
+            Box::pin(self.extents(window, &BTreeMap::new(), &mut unmapped)).await?;
+        }
+        for (pages, error) in &unmapped {
+            self.uncertain.borrow_mut().add(*pages, error);
+        }
+        let found = Box::pin(rebuild::extents(source, unmapped.iter().map(|it| it.0))).await?;
+        let extents = async |window| Box::pin(self.extents(window, &found, &mut Vec::new())).await;
+        for window in source.windows().take_while(|_| has_lost_map) {
+            extents(window).await?.iter().for_each(|it| live.add(it));
+        }
+
+        let (suspects, segments) = (RefCell::new(Suspects::new()), Vec::from_iter(live.0));
+        for (done, batch) in segments.chunks(SEGMENTS_PER_PUBLISH).enumerate() {
+            let share = source.root().size_bytes / segments.len() as u64;
+            progress(share * (done * SEGMENTS_PER_PUBLISH) as u64);
+            let copies = stream::iter(batch).map(async |(name, segment)| {
+                let read = Box::pin(segment.read(&self.reader, *name)).await;
+                let frames = intact(name.id, read, &mut suspects.borrow_mut())?;
+                let frames = frames.unwrap_or_default();
+                self.data.borrow_mut().verified_bytes +=
+                    frames.iter().map(|it| it.pages.bytes()).sum::<u64>();
+                Box::pin(upload(target, frames)).await
+            });
+            let uploads = copies.buffered(SEGMENTS_MAX).try_concat().await?;
+            Box::pin(publish(target, uploads, VolumeState::Open)).await?;
+        }
+
+        let (suspects, mut uploads) = (suspects.into_inner(), Vec::new());
+        for window in source.windows().take_while(|_| !suspects.is_empty()) {
+            let frames = Box::pin(self.salvage(&extents(window).await?, &suspects)).await?;
+            uploads.extend(Box::pin(upload(target, frames)).await?);
+            if uploads.len() >= SEGMENTS_PER_PUBLISH {
+                let uploads = std::mem::take(&mut uploads);
+                Box::pin(publish(target, uploads, VolumeState::Open)).await?;
+            }
+        }
+        Box::pin(publish(target, uploads, VolumeState::Open)).await
     }
 
     /// Looks up a window. Where a map node is unreadable, notes the range in `unmapped` and uses `found` instead.
@@ -267,19 +344,17 @@ impl<W: World> Repair<W> {
         Ok(known)
     }
 
-    async fn copy(
+    /// The readable pages of those extents that are in suspect segments.
+    async fn salvage(
         &self,
         extents: &[Extent],
-        target: &Volume<W>,
-    ) -> Result<Vec<Uploaded>, VolumeError> {
-        let data = Vec::from_iter(
-            extents
-                .iter()
-                .filter_map(|it| Some((it.pages, self.source.frame_of(it)?))),
-        );
+        suspects: &Suspects,
+    ) -> Result<Vec<PlainFrame>, VolumeError> {
+        let mut data = self.source.in_suspects(extents, suspects);
+        data.sort_by_key(|it| it.0.start);
         let frames = RefCell::new(Vec::new());
         let byte = |pages: u64| usize::try_from(pages * PAGE_BYTES).expect("within a frame");
-        let damaged = self.source.read_frames(&data, |frame, plain| {
+        let damaged = self.source.read_frames(&data, suspects, |frame, plain| {
             let near = &data[data.partition_point(|it| it.0.start < frame.pages.start)..];
             for (pages, _) in near
                 .iter()
@@ -295,19 +370,53 @@ impl<W: World> Repair<W> {
             }
         });
         let damaged = Box::pin(damaged).await?;
-        for (pages, frame) in &data {
-            match damaged.get(&(frame.segment, frame.number)) {
-                Some(error) => self.data.borrow_mut().add(*pages, error),
-                None => self.data.borrow_mut().verified_bytes += pages.bytes(),
-            }
-        }
-        let frames = frames.into_inner();
-        Ok(if frames.is_empty() {
-            Vec::new()
-        } else {
-            vec![Box::pin(target.upload(frames)).await?]
-        })
+        self.data.borrow_mut().add_frames(&data, &damaged);
+        Ok(frames.into_inner())
     }
+}
+
+async fn discard_unfinished<W: World>(bucket: &Bucket<W>, name: &str) -> Result<(), VolumeError> {
+    let name = VolumeName::parse(name)?;
+    let stored = Box::pin(bucket.read_root(&name)).await?;
+    let is_unfinished = |it: &Stored| {
+        it.root.state == State::Open
+            && it
+                .root
+                .owner
+                .as_ref()
+                .is_some_and(|it| it.host == UNFINISHED)
+    };
+    match stored.filter(is_unfinished) {
+        Some(stored) => Box::pin(bucket.discard(&name, &stored)).await,
+        None => Ok(()),
+    }
+}
+
+async fn upload<W: World>(
+    target: &Volume<W>,
+    mut frames: Vec<PlainFrame>,
+) -> Result<Vec<Uploaded>, VolumeError> {
+    let mut uploads = Vec::new();
+    while !frames.is_empty() {
+        let batch = frames.split_off(frames.len().saturating_sub(SEGMENT_ENTRIES_MAX));
+        uploads.push(Box::pin(target.upload(batch)).await?);
+    }
+    Ok(uploads)
+}
+
+async fn publish<W: World>(
+    target: &Volume<W>,
+    segments: Vec<Uploaded>,
+    state: VolumeState,
+) -> Result<(), VolumeError> {
+    let nonce = Id(target.inner.bucket.world().random_id());
+    let change = Publish {
+        segments,
+        state: Some(state),
+        ..Publish::of_cut(nonce, Seq(target.root().cut.0 + 1))
+    };
+    target.install(Box::pin(target.publish(&change)).await?);
+    Box::pin(target.compact_map()).await.map(drop)
 }
 
 async fn surviving_tail<W: World>(
@@ -362,7 +471,9 @@ async fn surviving_tail<W: World>(
 }
 
 /// Separates damage, which a repair works around, from an outage, which must end it.
-fn readable<T>(read: Result<T, VolumeError>) -> Result<Result<T, VolumeError>, VolumeError> {
+pub(super) fn readable<T>(
+    read: Result<T, VolumeError>,
+) -> Result<Result<T, VolumeError>, VolumeError> {
     match read {
         Err(error) if !error.is_unreadable() => Err(error),
         read => Ok(read),

@@ -1,7 +1,83 @@
 //! Copies to a second store.
 
-use super::snapshots::publish;
+mod busy;
+mod damage;
+mod restore;
+
+use super::collect::{collect, compact_all, fork, overwrite};
+use super::snapshots::{publish, take};
 use super::*;
+
+fn back_up_as(node: &Node, target: &TestStore, options: BackupOptions) -> BackupReport {
+    let (bucket, target) = (node.bucket.clone(), target.clone());
+    let backup = async move { Box::pin(bucket.back_up_as(&target, &options, &|_| ())).await };
+    node.world.run(backup).expect("both stores work")
+}
+
+/// The states that a backup reports.
+fn failed(node: &Node, target: &TestStore) -> Vec<String> {
+    let report = back_up_as(node, target, BackupOptions::default());
+    report.failed.into_keys().collect()
+}
+
+fn keys_in(store: &TestStore, directory: &str) -> Vec<String> {
+    let keys = store.keys().into_iter();
+    keys.filter(|it| it.starts_with(directory)).collect()
+}
+
+/// The first hundred pages of `VOLUME` or `VOLUME@SNAPSHOT`, read without writing to the store.
+fn content(store: &TestStore, state: &'static str) -> Result<Vec<u8>, VolumeError> {
+    let node = reader(store);
+    let bucket = node.bucket.clone();
+    let volume = node.world.run(async move {
+        match state.split_once('@') {
+            Some((name, snapshot)) => {
+                let found = Box::pin(bucket.open_snapshot(name, snapshot)).await?;
+                found.ok_or_else(|| VolumeError::Invalid("no such snapshot".to_owned()))
+            }
+            None => Box::pin(bucket.open_volume(state)).await,
+        }
+    })?;
+    node.try_read(&volume, PageRange::new(0, 100))
+}
+
+fn reader(store: &TestStore) -> Node {
+    let world = TestWorld::new(99);
+    let metered = Metered::new(world.clone(), store.clone());
+    let bucket = world.run(Bucket::open_to_read(
+        world.clone(),
+        metered,
+        config(PASSWORD),
+    ));
+    Node {
+        bucket: bucket.expect("it has a keyring"),
+        store: store.clone(),
+        world,
+    }
+}
+
+const PASSWORD: Option<&str> = Some("secret");
+
+/// A source with the volume `a`, and an empty target.
+fn stores() -> (Node, Volume<TestWorld>, TestStore) {
+    let node = Node::new(1, &TestStore::default(), PASSWORD);
+    let volume = node.create("a");
+    (node, volume, TestStore::default())
+}
+
+fn purge(node: &Node, volume: &Volume<TestWorld>) {
+    let mut change = node.change(volume, Vec::new());
+    change.state = Some(VolumeState::Detached);
+    let (root, bucket) = (
+        node.try_publish(volume, &change).expect("detached"),
+        node.bucket.clone(),
+    );
+    let purged = node.world.run(async move {
+        Box::pin(bucket.entomb(&root.name, root.volume)).await?;
+        Box::pin(bucket.bury(&root.name, &|_| ())).await
+    });
+    purged.expect("purged");
+}
 
 fn back_up(node: &Node, target: &TestStore) -> Result<BackupReport, VolumeError> {
     let (bucket, target) = (node.bucket.clone(), target.clone());

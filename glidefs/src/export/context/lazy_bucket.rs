@@ -34,7 +34,14 @@ pub struct LazyBucket<W: World> {
     retry_at: Cell<Option<Instant>>,
     /// When a caller last timed out waiting for the bucket.
     silent_at: Cell<Option<Instant>>,
+    /// A store that refuses writes is opened read-only, instead of counting as unavailable.
+    may_be_read_only: bool,
+    /// When a read-only bucket last tried to write.
+    probed_at: Cell<Instant>,
 }
+
+/// How often a read-only bucket that is in use checks whether it may write.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long guests wait for the bucket to open. With dropped packets the store takes minutes to fail, but a guest's
 /// disk times out after 30 s.
@@ -104,6 +111,8 @@ impl<W: World> LazyBucket<W> {
             failed: RefCell::default(),
             retry_at: Cell::default(),
             silent_at: Cell::default(),
+            may_be_read_only: false,
+            probed_at: Cell::default(),
         }
     }
 
@@ -113,6 +122,20 @@ impl<W: World> LazyBucket<W> {
             cache: Some(cache.clone()),
             ..self
         }
+    }
+
+    pub(crate) fn may_be_read_only(self, may_be_read_only: bool) -> Self {
+        Self {
+            may_be_read_only,
+            ..self
+        }
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.bucket
+            .borrow()
+            .as_ref()
+            .is_some_and(Bucket::is_read_only)
     }
 
     pub(crate) fn throttled_until(&self) -> Instant {
@@ -126,6 +149,9 @@ impl<W: World> LazyBucket<W> {
 
     /// The bucket; its keyring is read and its store is probed on the first call that succeeds.
     pub async fn bucket(&self) -> Result<Bucket<W>, VolumeError> {
+        if self.is_read_only() && self.world.now() - self.probed_at.get() >= PROBE_INTERVAL {
+            Box::pin(self.reopen_writable()).await;
+        }
         if let Some(bucket) = self.bucket.borrow().clone() {
             return Ok(bucket);
         }
@@ -156,7 +182,11 @@ impl<W: World> LazyBucket<W> {
             return Err(VolumeError::Password(why.clone()));
         }
         let (world, store) = (self.world.clone(), self.store.clone());
-        let opened = Box::pin(Bucket::open(world, store, self.config.clone())).await;
+        let opened = match self.may_be_read_only {
+            true => Box::pin(Bucket::open_as_allowed(world, store, self.config.clone())).await,
+            false => Box::pin(Bucket::open(world, store, self.config.clone())).await,
+        };
+        self.probed_at.set(self.world.now());
         if let Err(VolumeError::Password(why)) = &opened {
             *self.locked_out.borrow_mut() = Some((self.world.now(), why.clone()));
         }
@@ -166,12 +196,27 @@ impl<W: World> LazyBucket<W> {
                 .set(error.retry_after.map(|wait| self.world.now() + wait));
             *self.failed.borrow_mut() = Some(error.clone());
         }
+        Ok(self.install(opened?))
+    }
+
+    fn install(&self, bucket: Bucket<W>) -> Bucket<W> {
         let bucket = match &self.cache {
-            Some(cache) => opened?.caching_metadata(cache),
-            None => opened?,
+            Some(cache) => bucket.caching_metadata(cache),
+            None => bucket,
         };
         *self.bucket.borrow_mut() = Some(bucket.clone());
-        Ok(bucket)
+        bucket
+    }
+
+    async fn reopen_writable(&self) {
+        self.probed_at.set(self.world.now());
+        let opening = Bucket::open(self.world.clone(), self.store.clone(), self.config.clone());
+        if let Ok(bucket) = Box::pin(opening).await
+            && self.is_read_only()
+        {
+            tracing::info!("the store accepts writes now");
+            self.install(bucket);
+        }
     }
 
     /// Like [`Self::bucket`], but treats a slow store as down. For callers that can proceed without it.

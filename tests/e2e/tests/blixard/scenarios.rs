@@ -711,6 +711,13 @@ fn a_new_server_is_protected_serves_bursts_and_repairs_volumes() -> Result<()> {
     run("busy-server", &[])
 }
 
+#[tier(standard)]
+#[requires(cluster, "nbdinfo", "qemu-img")]
+#[test]
+fn a_busy_store_is_backed_up_restored_scrubbed_and_healed() -> Result<()> {
+    run("backup-store", &[])
+}
+
 #[tier(full, glidefs)]
 #[requires(cluster, "radosgw", "target/stores")]
 #[test]

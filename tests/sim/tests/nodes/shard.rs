@@ -5,6 +5,8 @@
 mod cut_budget;
 #[path = "shard/gc_run.rs"]
 mod gc_run;
+#[path = "shard/healing.rs"]
+mod healing;
 #[path = "shard/many_exports.rs"]
 mod many_exports;
 #[path = "driver/node.rs"]

@@ -19,7 +19,7 @@ use crate::map::leaf::Directory;
 use crate::map::lookup::{READS_MAX, gaps};
 use crate::map::runs::{Map, Part, Run};
 use crate::store::bucket::{load_map, load_segment};
-use crate::store::reader::{Reader, Volumes};
+use crate::store::reader::Reader;
 use crate::store::retry;
 use crate::{Bucket, Extent, ObjectRef, Volume, VolumeError, VolumeName};
 
@@ -52,12 +52,7 @@ impl<W: World> Layer<W> {
     async fn all(bucket: &Bucket<W>, root: &Root) -> Result<Vec<Self>, VolumeError> {
         let layer = |root: Root, cut| {
             Ok::<_, VolumeError>(Self {
-                reader: Reader {
-                    bucket: bucket.clone(),
-                    volumes: Volumes::new(&root, bucket.prefix_keys())?.into(),
-                    cache: None,
-                    inline: root.content.inline.clone(),
-                },
+                reader: Reader::of(bucket, &root)?,
                 root,
                 cut,
             })
