@@ -5,7 +5,7 @@
 . "$(dirname "$0")/faults.sh"
 # shellcheck source=tests/e2e/scenarios/counter.sh
 . "$SCENARIOS/counter.sh"
-NODE_CONFIG+=$'\ncache.disk_size_gb = 3'
+NODE_CONFIG+=$'\ncache.disk_size_gb = 4'
 HOT_PAGES=16 FRAME_BYTES=$((128 << 10))
 start_cluster 2
 
@@ -46,7 +46,7 @@ check_migration() {
     blixard vm stop db --now
 }
 
-# A disk that is forked from an image has 1 GiB, so half of the cache holds only one.
+# A disk that is forked from an image has 1 GiB, so the 1,280 MiB for such disks hold only one.
 check_whole() {
     # Node 1 imported the image, and has it cached.
     blixard cluster drain n1
@@ -57,7 +57,7 @@ check_whole() {
 
     step 'a second VM does not fit'
     blixard vm create surplus --image reader --memory 32 --cache-whole --no-wait
-    eventually shows 'cannot be cached whole: it needs 1024 MiB, and this node has 512 MiB left' blixard describe surplus
+    eventually shows 'cannot be cached whole: it needs 1024 MiB, and this node has 256 MiB left' blixard describe surplus
     differs running field surplus phase
 }
 
