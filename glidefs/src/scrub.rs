@@ -15,7 +15,7 @@ use crate::control::ScrubDocument;
 const STATUS: &str = "scrub-status";
 const POLL_INTERVAL: Duration = Duration::from_secs(600);
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-const ABANDONED_AFTER: Duration = Duration::from_secs(900);
+const ABANDONED_AFTER: Duration = Duration::from_secs(300);
 /// Damaged volumes are checked again this often, so that a repair clears them before the next pass.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// A smaller object counts as this large, which limits the rate of requests.
@@ -51,21 +51,17 @@ impl ScrubSchedule {
         self.interval.min(POLL_INTERVAL)
     }
 
-    fn due(self, status: &ScrubDocument, now_ms: u64) -> Option<Work> {
-        // A time far in the future comes from a wrong clock, and must not stop the scrub.
-        let is_over =
-            |since_ms: u64, time| Duration::from_millis(now_ms.abs_diff(since_ms)) >= time;
+    /// `unchanged` is how long this server has seen the same status. The servers' clocks may differ by more than that.
+    fn due(self, status: &ScrubDocument, now_ms: u64, unchanged: Duration) -> Option<Work> {
         if status.after.is_some() {
-            return is_over(status.updated_ms, ABANDONED_AFTER).then_some(Work::Continue);
+            return (unchanged >= ABANDONED_AFTER).then_some(Work::Continue);
         }
-        if status
-            .started_ms
-            .is_none_or(|it| is_over(it, self.interval))
-        {
+        // A time far in the future comes from a wrong clock, and must not stop the scrub.
+        let is_over = |since_ms| Duration::from_millis(now_ms.abs_diff(since_ms)) >= self.interval;
+        if status.started_ms.is_none_or(is_over) {
             return Some(Work::Start);
         }
-        (!status.damaged.is_empty() && is_over(status.updated_ms, RECHECK_INTERVAL))
-            .then_some(Work::Recheck)
+        (!status.damaged.is_empty() && unchanged >= RECHECK_INTERVAL).then_some(Work::Recheck)
     }
 }
 
@@ -75,17 +71,20 @@ pub async fn run<W: World>(
     schedule: ScrubSchedule,
     show: &dyn Fn(&ScrubDocument),
 ) {
+    let mut seen = (0, bucket.world().now());
     loop {
-        if let Err(error) = Box::pin(poll(bucket, schedule, show)).await {
+        if let Err(error) = Box::pin(poll(bucket, schedule, &mut seen, show)).await {
             tracing::warn!(%error, "the scrub was interrupted; it continues later");
         }
         bucket.world().sleep(schedule.poll_interval()).await;
     }
 }
 
+/// `seen` is the time in the last status, and when this server first read it.
 async fn poll<W: World>(
     bucket: &Bucket<W>,
     schedule: ScrubSchedule,
+    seen: &mut (u64, Instant),
     show: &dyn Fn(&ScrubDocument),
 ) -> Result<(), VolumeError> {
     let (mut status, mut etag) = match bucket.store().get(STATUS, Part::All).await {
@@ -99,7 +98,10 @@ async fn poll<W: World>(
     };
     show(&status);
     let now_ms = bucket.world().unix_time().0;
-    let Some(work) = schedule.due(&status, now_ms) else {
+    if seen.0 != status.updated_ms {
+        *seen = (status.updated_ms, bucket.world().now());
+    }
+    let Some(work) = schedule.due(&status, now_ms, bucket.world().now() - seen.1) else {
         return Ok(());
     };
     if work == Work::Start {
