@@ -33,7 +33,7 @@ async fn scrubber(sim: &Sim, host: &str) -> (SimWorld, Rc<RefCell<ScrubDocument>
         let show = |it: &ScrubDocument| drop(shown.replace(it.clone()));
         Box::pin(scrub::run(
             &bucket,
-            ScrubSchedule::new(30 * DAY, BYTES_PER_S),
+            ScrubSchedule::new(DAY / 2, BYTES_PER_S),
             &show,
         ))
         .await;
@@ -79,7 +79,7 @@ fn another_server_finishes_a_scrub_and_a_repair_clears_its_finding() {
         sim.sleep(Duration::from_secs(7200)).await;
         assert_eq!(status.borrow().damaged, [].into());
         assert_eq!(status.borrow().finished_ms, found.finished_ms);
-        sim.sleep(30 * DAY).await;
+        sim.sleep(DAY / 2).await;
         assert!(status.borrow().finished_ms > found.finished_ms);
     });
 }
