@@ -38,6 +38,8 @@ pub const SNAPSHOTS_MAX: usize = 128;
 pub(crate) const LISTED_MAX: usize = SNAPSHOTS_MAX + blockcache::FORKS_MAX;
 /// Maximum volumes that one map may reference: its own and its ancestors.
 pub(crate) const VOLUMES_MAX: usize = 256;
+/// The owner of the volume that a repair or restore creates, until it is complete.
+pub(crate) const UNFINISHED: &str = "an unfinished glidefs repair";
 pub(crate) const KEYS_MAX: usize = 64;
 const HOST_BYTES_MAX: usize = 255;
 /// Length limit for parent and hypervisor names.
@@ -254,6 +256,22 @@ impl Stored {
 }
 
 impl Root {
+    /// Whether a repair or restore is still filling the volume, or was interrupted.
+    pub(crate) fn is_unfinished(&self) -> bool {
+        self.state == State::Open && self.owner.as_ref().is_some_and(|it| it.host == UNFINISHED)
+    }
+
+    /// The missing data of an unfinished volume would read as zeros.
+    pub(crate) fn check_finished(&self) -> Result<(), VolumeError> {
+        match self.is_unfinished() {
+            false => Ok(()),
+            true => Err(VolumeError::Invalid(format!(
+                "volume `{0}` is incomplete, because its `glidefs repair` or `glidefs restore` is running or was interrupted; wait for that command, repeat it, or run `glidefs export delete {0} --purge`",
+                self.name
+            ))),
+        }
+    }
+
     /// A standalone root keeps the format that older builds can read (rule 31).
     pub(crate) fn format(&self) -> u16 {
         match self.group {

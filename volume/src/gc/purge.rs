@@ -74,6 +74,7 @@ impl<W: World> Bucket<W> {
         match base.root.state {
             State::Deleted => return Ok(Some(())),
             State::Detached | State::Pending => {}
+            State::Open if base.root.is_unfinished() => {}
             State::Open | State::Suspended => return Err(in_use(&base.root)),
         }
         let root = self.tombstone(&base.root);

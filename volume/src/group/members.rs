@@ -157,6 +157,7 @@ impl<W: World> Bucket<W> {
         let name = VolumeName::parse(name)?;
         let stored = self.read_root_in(&name, group).await?;
         let stored = stored.ok_or_else(|| vanished(&name))?;
+        stored.root.check_finished()?;
         let group = match &stored.home {
             Home::Group(group) => Some(Rc::clone(group)),
             Home::Own | Home::Forming(_) => None,

@@ -521,6 +521,7 @@ pub(crate) fn source(
     fork: &Fork,
     parent: &Root,
 ) -> Result<(u64, Content, Option<[u8; 16]>), VolumeError> {
+    parent.check_finished()?;
     let Some(snapshot) = &fork.snapshot else {
         return Ok((parent.size_bytes, parent.content.clone(), None));
     };

@@ -217,6 +217,8 @@ impl<W: World, T: Store> Backup<'_, W, T> {
             let stored = Box::pin(self.source.read_root(name)).await?;
             let stored = Box::new(stored.ok_or_else(|| vanished(name))?);
             let mut roots: Vec<Root> = match &stored.home {
+                // In the copy it would have no owner, and look complete.
+                _ if stored.root.is_unfinished() => return Ok(Vec::new()),
                 _ if stored.root.state == State::Pending => return Ok(Vec::new()),
                 Home::Group(it) => it.group.roots().map(released).collect(),
                 Home::Own | Home::Forming(_) => vec![released(&stored.root)],

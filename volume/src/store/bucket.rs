@@ -543,6 +543,7 @@ impl<W: World> Bucket<W> {
         name: VolumeName,
         stored: Stored,
     ) -> Result<Volume<W>, VolumeError> {
+        stored.root.check_finished()?;
         let loaded = Box::pin(self.load(stored)).await?;
         Ok(Volume::new(self.clone(), name, loaded, crate::Hold::Free))
     }

@@ -24,7 +24,7 @@ use world::{ETag, UnixTime, World};
 use super::bucket::{Loaded, load_map, load_segment, vanished};
 use super::reader::Reader;
 use super::verify::{SEGMENTS_MAX, Suspects, intact};
-use crate::format::root::{Content, Root, State, Stored};
+use crate::format::root::{Content, Root, State, Stored, UNFINISHED};
 use crate::map::lookup::{add, gaps};
 use crate::map::tail::Tail;
 use crate::{
@@ -33,8 +33,6 @@ use crate::{
 };
 
 const SEGMENTS_PER_PUBLISH: usize = 32;
-/// The owner of a copy until it is complete.
-const UNFINISHED: &str = "an unfinished glidefs repair";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
@@ -164,6 +162,7 @@ impl<W: World> Repair<W> {
         stored: Stored,
         rewind: bool,
     ) -> Result<Self, VolumeError> {
+        stored.root.check_finished()?;
         let reader = Reader::of(bucket, &stored.root)?;
         let volumes = Rc::clone(&reader.volumes);
         let (map, uncertain) =
@@ -378,15 +377,7 @@ impl<W: World> Repair<W> {
 async fn discard_unfinished<W: World>(bucket: &Bucket<W>, name: &str) -> Result<(), VolumeError> {
     let name = VolumeName::parse(name)?;
     let stored = Box::pin(bucket.read_root(&name)).await?;
-    let is_unfinished = |it: &Stored| {
-        it.root.state == State::Open
-            && it
-                .root
-                .owner
-                .as_ref()
-                .is_some_and(|it| it.host == UNFINISHED)
-    };
-    match stored.filter(is_unfinished) {
+    match stored.filter(|it| it.root.is_unfinished()) {
         Some(stored) => Box::pin(bucket.discard(&name, &stored)).await,
         None => Ok(()),
     }

@@ -87,7 +87,13 @@ fn a_restore_is_whole_or_absent_and_can_be_repeated_after_a_failure_at_any_write
                 assert!(done > 1 && first == expected);
                 break;
             }
-            assert!(live.open("vm").is_err() || live.open("vm").unwrap().root().owner.is_some());
+            live.open("vm").unwrap_err();
+            let second = TestStore::default();
+            assert_eq!(
+                back_up_as(&live, &second, BackupOptions::default()).volumes,
+                0
+            );
+            assert!(keys_in(&second, "nbd/vm/root").is_empty());
             assert!(restore(&live, &target, ("vm", None), "vm").unwrap() == expected);
         }
     }

@@ -6,7 +6,7 @@ use std::cell::RefCell;
 
 use glidefs::control::{PlacementRequest, ScrubDocument};
 use glidefs::scrub::{self, ScrubSchedule};
-use glidefs_volume::{Bucket, Metered};
+use glidefs_volume::{Bucket, Metered, Repair};
 use world::sim::{Corruption, SimWorld};
 
 use super::*;
@@ -121,4 +121,33 @@ fn healing_publishes_no_newer_write_and_survives_a_crash_at_any_step() {
             );
         });
     }
+}
+
+#[test]
+fn the_volume_of_an_interrupted_repair_can_only_be_purged() {
+    simulate(1, |sim| async move {
+        let node = start(&sim, "a").await;
+        write(&node.connect("db").await.unwrap(), 0, 1).await;
+        node.drain("db").await;
+        let world = sim.process(sim.host("b"));
+        let store = Metered::new(world.clone(), world.store());
+        let bucket = Box::pin(Bucket::open(world.clone(), store, config(None).bucket));
+        let bucket = bucket.await.unwrap();
+        world.spawn(async move {
+            let repair = Box::pin(Repair::open(&bucket, "db", false)).await.unwrap();
+            drop(Box::pin(repair.copy_to("copy", &|_| ())).await);
+        });
+        while !sim.keys().iter().any(|it| it == "nbd/copy/root") {
+            sim.sleep(Duration::from_millis(1)).await;
+        }
+        sim.kill(world.pid());
+
+        let refusal = node.connect("copy").await.map(drop).unwrap_err();
+        assert!(refusal.to_string().contains("is incomplete"), "{refusal}");
+        let fork = serde_json::from_value(serde_json::json!({"name": "child"})).unwrap();
+        let forked = node.ask("copy", |name, reply| Request::Fork(name, fork, reply));
+        assert!(forked.await.unwrap_err().message.contains("is incomplete"));
+        purge(&node, "copy", None).await.unwrap();
+        assert_eq!(node.get("copy").await.role, "deleted");
+    });
 }
