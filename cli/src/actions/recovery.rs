@@ -294,12 +294,15 @@ pub(crate) async fn list(context: &Context, source: Source, name: Option<&Name>)
     context.print_table(&points, &table)
 }
 
+/// How long the trash keeps deleted disks. With 0, every delete is permanent.
+pub(crate) async fn trash_s(context: &Context) -> u32 {
+    let settings = context.ask::<ClusterSettings>(Method::GET, "/v1/settings", None);
+    settings.await.map_or(0, |it| it.trash_s)
+}
+
 /// What a delete does to these disks, for a confirmation.
 pub(crate) async fn fate(context: &Context, purge: bool, disks: &str) -> String {
-    let settings = context
-        .ask::<ClusterSettings>(Method::GET, "/v1/settings", None)
-        .await;
-    match settings.map_or(0, |it| it.trash_s) {
+    match trash_s(context).await {
         seconds @ 1.. if !purge => format!(
             "keep these disks in the trash for {}: {disks}",
             output::duration(seconds.into())

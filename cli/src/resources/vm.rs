@@ -378,7 +378,7 @@ pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {
         )
         .await?;
     let home = raw["namespace"].as_str().and_then(|it| it.parse().ok());
-    if arguments.purge {
+    if arguments.purge || crate::recovery::trash_s(context).await == 0 {
         context.check_purge(name, home.as_ref()).await?;
     }
     let context = &context.within(home);

@@ -189,7 +189,7 @@ impl Command {
 impl Delete {
     pub(crate) async fn run(self, context: &Context) -> Ended {
         let located = VOLUME.locate_for_change(context, &self.name).await?;
-        if self.purge {
+        if self.purge || crate::recovery::trash_s(context).await == 0 {
             context
                 .check_purge(&self.name, located.node.namespace.as_ref())
                 .await?;

@@ -368,7 +368,10 @@ impl Gateway {
         // Otherwise a repeated purge would go on to the next namespace that has the name.
         let is_purge = Query::<Deletion>::try_from_uri(&parts.uri).is_ok_and(|it| it.purge);
         let home = known.look(|state| state.home(kind, &key));
-        if is_purge
+        let skips_trash = parts.method == axum::http::Method::DELETE
+            && matches!(kind, Kind::Vm | Kind::Volume)
+            && !known.look(|state| state.has_trash());
+        if (is_purge || skips_trash)
             && !caller.is_peer
             && caller.namespace.is_none()
             && name.qualifier().is_none()

@@ -89,6 +89,10 @@ check_repeated_delete() {
 
     step 'a name that only one team has used needs no namespace'
     shop volume create single --size 16M
+    blixard cluster settings --trash 0s
+    refuses 'add --namespace shop' blixard volume delete single --yes
+    prints 409 curl -s -X DELETE -o /dev/null -w '%{http_code}' --unix-socket "$BLIXARD_SOCKET" http://localhost/v1/volumes/single
+    blixard cluster settings --trash 1d
     shows 'in namespace `shop`' blixard volume delete single --yes
     blixard --namespace shop trash purge single
     prints web names shop get volumes
