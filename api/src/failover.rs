@@ -97,6 +97,9 @@ pub struct ClusterSettings {
     /// How many vCPUs a node offers for each of its CPUs. `None` means 4.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vcpus_per_cpu: Option<u32>,
+    /// From the start of one scrub of the store to that of the next. `None` means 30 days, and 0 turns the scrub off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scrub_s: Option<u32>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -113,11 +116,17 @@ impl Default for ClusterSettings {
             team_subnets: Vec::new(),
             memory_overcommit_percent: 0,
             vcpus_per_cpu: None,
+            scrub_s: None,
         }
     }
 }
 
 impl ClusterSettings {
+    /// [`Self::scrub_s`], or its default.
+    pub fn scrub_interval_s(&self) -> u32 {
+        self.scrub_s.unwrap_or(30 * 86_400)
+    }
+
     pub fn check(&self) -> Result<(), &'static str> {
         // A shorter timeout could expire before the node's 4 s lease.
         if !(6..=3600).contains(&self.node_timeout_s) {
@@ -133,6 +142,8 @@ impl ClusterSettings {
             Err("a node must offer from 1 to 1000 vCPUs per CPU")
         } else if self.team_subnets.len() > 64 {
             Err("grant teams at most 64 ranges")
+        } else if self.scrub_interval_s() > 365 * 86_400 {
+            Err("the interval of the scrub must be at most 365 days")
         } else if self.trash_s > 365 * 86_400 {
             Err("the time in the trash must be at most 365 days")
         } else if self.cpu_model.as_ref().is_some_and(|it| {

@@ -5,6 +5,7 @@ use utoipa::ToSchema;
 
 use crate::model::Name;
 use crate::operations::{BackupStatus, Restored};
+use crate::volume::ExportName;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -71,6 +72,27 @@ pub struct RestorePoint {
     pub name: Option<Name>,
     /// Restore a VM's disks as volumes, without the VM.
     pub disks_only: bool,
+    /// Read a backup's data from the second store of this backup policy. Needs the role admin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from_copy: Option<Name>,
+}
+
+/// A volume to restore from a policy's second store. It need not be in a listed backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RestoreVolume {
+    /// The backup policy that makes the copy.
+    pub from_copy: Name,
+    /// The volume's name in the copy.
+    #[schema(value_type = String)]
+    pub volume: ExportName,
+    /// Restore this snapshot instead of the volume's own content.
+    pub snapshot: Option<String>,
+    /// Restore the newest state up to this time in UTC, such as `2027-01-02` or `2027-01-02 03:00`.
+    pub at: Option<String>,
+    /// The name of the new volume.
+    pub name: Name,
 }
 
 /// The resources that a restore created.
@@ -113,6 +135,9 @@ pub struct PolicyStatus {
     pub status: BackupStatus,
     #[serde(default)]
     pub left_out: Vec<String>,
+    /// How long the second store keeps what the first one has deleted. `None` leaves that to the second store's own setting.
+    #[serde(default)]
+    pub keep_deleted_days: Option<u16>,
 }
 
 impl From<BackupStatus> for PolicyStatus {
@@ -120,6 +145,7 @@ impl From<BackupStatus> for PolicyStatus {
         Self {
             status,
             left_out: Vec::new(),
+            keep_deleted_days: None,
         }
     }
 }

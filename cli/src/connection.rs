@@ -50,6 +50,15 @@ impl Api {
         Box::pin(self.client.ask(method, &self.scoped(path), body)).await
     }
 
+    pub(crate) async fn ask_patiently<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, ClientError> {
+        Box::pin(self.client.ask_patiently(method, &self.scoped(path), body)).await
+    }
+
     pub(crate) async fn bytes(&self, path: &str) -> Result<Bytes, ClientError> {
         Box::pin(self.client.bytes(&self.scoped(path))).await
     }

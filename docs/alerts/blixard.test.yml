@@ -379,6 +379,20 @@ tests:
               summary: "n1 cannot back up the cluster state. See blixardd's log."
               runbook: docs/runbooks/store-unavailable.md
 
+  - name: BlixardScrubFoundDamage
+    interval: 1m
+    input_series:
+      - { series: 'blixard_scrub_damaged{job="blixard",instance="n1"}', values: 0x30 2x40 }
+    alert_rule_test:
+      - { alertname: BlixardScrubFoundDamage, eval_time: 30m, exp_alerts: [] }
+      - alertname: BlixardScrubFoundDamage
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { job: blixard, severity: page }
+            exp_annotations:
+              summary: "2 volumes or snapshots in the store are damaged. `blixard doctor` names them."
+              runbook: docs/runbooks/volume-vanished.md
+
   - name: BlixardCaRotationStuck
     interval: 1m
     input_series:

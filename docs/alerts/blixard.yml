@@ -219,6 +219,14 @@ groups:
           summary: "{{ $labels.instance }} cannot back up the cluster state. See blixardd's log."
           runbook: docs/runbooks/store-unavailable.md
 
+      - alert: BlixardScrubFoundDamage
+        expr: max by (job) (blixard_scrub_damaged) > 0
+        for: 0m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $value }} volumes or snapshots in the store are damaged. `blixard doctor` names them."
+          runbook: docs/runbooks/volume-vanished.md
+
       - alert: BlixardCaRotationStuck
         expr: max by (job) (blixard_ca_rotating and on (job, instance) blixard_raft_quorum == 1) == 1
         for: 30m

@@ -44,7 +44,7 @@ use crate::control::{
     MetersDocument, OperationDocument, PlacementRequest, PruneQuery, PutDocument, Request,
     SalvageDocument, SalvageRanges, ServerDocument, SnapshotDocument,
 };
-use crate::control::{MemberRequest, RequestError, ScrubDocument};
+use crate::control::{MemberRequest, RequestError, ScrubDocument, ScrubSetting};
 use crate::metrics;
 
 /// A body larger than this is refused.
@@ -67,6 +67,7 @@ pub struct Api {
     /// While set, the health check fails with this text.
     fault: watch::Sender<Option<String>>,
     scrub: watch::Sender<Option<ScrubDocument>>,
+    scrub_setting: watch::Sender<ScrubSetting>,
     slots: guard::Slots,
     answered: answered::Answered,
     /// `None` if this process does not support live upgrades.
@@ -95,6 +96,7 @@ impl Api {
             stopping,
             fault: watch::Sender::new(None),
             scrub: watch::Sender::new(None),
+            scrub_setting: watch::Sender::default(),
             slots: guard::Slots::new(),
             answered: answered::Answered::default(),
             is_local: false,
@@ -131,6 +133,10 @@ impl Api {
     /// A handle with which the daemon reports the scrub's status.
     pub(crate) fn scrub(&self) -> watch::Sender<Option<ScrubDocument>> {
         self.scrub.clone()
+    }
+
+    pub(crate) fn scrub_setting(&self) -> watch::Receiver<ScrubSetting> {
+        self.scrub_setting.subscribe()
     }
 
     /// All routes, with their middleware.
@@ -594,7 +600,10 @@ async fn meters(State(api): State<Api>) -> Answer<MetersDocument> {
 fn damage_routes() -> Router<Api> {
     Router::new()
         .route("/api/exports/{name}/heal", post(placement::heal))
-        .route("/api/scrub", get(placement::scrub))
+        .route(
+            "/api/scrub",
+            get(placement::scrub).put(placement::schedule_scrub),
+        )
 }
 
 async fn all_metrics(State(api): State<Api>) -> Result<Response, ApiError> {

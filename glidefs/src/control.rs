@@ -29,8 +29,8 @@ pub use glidefs_client::types::{
     MakeForkDocument, OperationDocument, OperationState, PrepareDocument, PromoteDocument,
     PruneQuery, PutDocument, RegroupDocument, RegroupedDocument, RenewDataDocument,
     RestoreDocument, RootDocument, SalvageDocument, SalvageKind, SalvageRange, SalvageRanges,
-    ScrubDocument, ServerDocument, SetDurability, SetDurabilityDocument, SnapshotDocument,
-    SpaceDocument, TakeSnapshotDocument, WarmDocument, WarmState, WarmUpDocument,
+    ScrubDocument, ScrubSetting, ServerDocument, SetDurability, SetDurabilityDocument,
+    SnapshotDocument, SpaceDocument, TakeSnapshotDocument, WarmDocument, WarmState, WarmUpDocument,
 };
 pub use member::MemberRequest;
 pub use placement::PlacementRequest;

@@ -155,7 +155,7 @@ async fn serve(
         .upgradable(upgrades, successor.upgrades)
         .listening_on(config.api.address, &config.api_hosts);
     let fault = api.fault();
-    scrub::start(&config, api.scrub());
+    spawn(scrub::run(config.clone(), api.scrub_setting(), api.scrub()));
     let declared = declared_exports::create(config.exports.clone(), control.clone(), api.fault());
     let api_url = start_api(&config, api).await?;
     let reloads = reload.answer(hangups, supervisor.clone(), stopping.clone());
@@ -336,7 +336,10 @@ fn edge() -> Result<Runtime, Failure> {
         .map_err(|error| Failure::refused(format!("cannot start threads: {error}")))
 }
 
-#[expect(clippy::disallowed_methods, reason = "edge: the API's accept loop")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "edge: the API's accept loop and the scrub"
+)]
 fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(task);
 }

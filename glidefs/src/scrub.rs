@@ -40,6 +40,8 @@ enum Work {
 }
 
 impl ScrubSchedule {
+    pub(crate) const DEFAULT_BYTES_PER_S: u64 = 16 << 20;
+
     pub fn new(interval: Duration, bytes_per_s: u64) -> Self {
         Self {
             interval,

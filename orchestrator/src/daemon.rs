@@ -299,6 +299,7 @@ async fn settle_in(
             () = node.keep_advertising() => {}
             () = Box::pin(node.run_gitops()) => {}
             () = Box::pin(node.run_backups()) => {}
+            () = Box::pin(node.run_scrub()) => {}
             () = Box::pin(node.keep_state_backed_up()) => {}
             () = Box::pin(node.run_trash()) => {}
             () = Box::pin(node.keep_rebuilding_functions()) => {}

@@ -10,6 +10,7 @@
 )]
 
 mod absence;
+mod backups;
 mod failover;
 mod functions;
 mod groups;
@@ -164,7 +165,9 @@ impl Play {
             stage: self.stage.clone(),
             node: id,
         };
-        self.net.connect(id, answers(&cluster, &here));
+        node.operations = Operations::default();
+        self.net
+            .connect(id, answers(&cluster, &here, &node.operations));
         node.cluster = Some(cluster.clone());
         let is_guarded = node.guard.as_ref().is_some_and(|it| !it.is_finished());
         // A guard would mask the planted fencing bugs.
@@ -182,7 +185,6 @@ impl Play {
             node.guard = Some(tokio::task::spawn_local(async move { guard(&*host).await }));
         }
         let host = node.host.clone();
-        node.operations = Operations::default();
         node.spares = Spares::default();
         let handles = (node.operations.clone(), node.spares.clone());
         let (granted, mut has_lease) = tokio::sync::watch::channel(false);
@@ -568,6 +570,7 @@ async fn work(cluster: &Cluster, here: Here, handles: (Operations, Spares)) {
     while cluster.ask(None, join.clone()).await.is_err() {
         sleep(Duration::from_millis(100)).await;
     }
+    let backups = backups::controller(cluster, &here, &handles.0);
     let mut agent = Agent::new(
         cluster.clone(),
         here.clone(),
@@ -579,18 +582,20 @@ async fn work(cluster: &Cluster, here: Here, handles: (Operations, Spares)) {
         Box::pin(agent.run()),
         Box::pin(agent.keep_salvaging()),
         Box::pin(agent.keep_spares(1)),
+        Box::pin(backups.run()),
         Box::pin(lead(cluster)),
         Box::pin(lease::end_late_maintenance(cluster))
     );
 }
 
 /// The routes that this node serves to its peers.
-fn answers(cluster: &Cluster, here: &Here) -> Router {
+fn answers(cluster: &Cluster, here: &Here, operations: &Operations) -> Router {
     let ours = Router::new()
         .route("/cluster/incoming/{name}/{generation}", get(incoming))
         .route("/cluster/take/{name}/{generation}", post(take))
         .with_state((cluster.clone(), here.clone()));
-    ours.merge(orchestrator_server::peers::raft_routes(cluster))
+    ours.merge(backups::routes(cluster, operations))
+        .merge(orchestrator_server::peers::raft_routes(cluster))
 }
 
 async fn incoming(

@@ -58,12 +58,23 @@ pub(crate) enum Salvage {
 }
 
 #[derive(Debug, Args)]
+#[group(skip)]
 pub(crate) struct Restore {
     #[command(flatten)]
     point: Point,
     /// Restore a VM's disks as volumes, without the VM
     #[arg(long)]
     disks_only: bool,
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct FromCopy {
+    /// Read the data from this policy's second store; without a matching backup, restore the volume NAME from there
+    #[arg(long = "from-copy", value_name = "POLICY")]
+    policy: Option<Name>,
+    /// With --from-copy: restore this snapshot of the volume NAME
+    #[arg(long, requires = "policy", conflicts_with = "id")]
+    snapshot: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -132,7 +143,11 @@ impl Salvage {
 }
 
 impl Restore {
-    pub(crate) async fn run(self, context: &Context, source: Source) -> Ended {
+    async fn run(self, context: &Context, source: Source) -> Ended {
+        self.run_with(context, source, FromCopy::default()).await
+    }
+
+    pub(crate) async fn run_with(self, context: &Context, source: Source, copy: FromCopy) -> Ended {
         let Point {
             name,
             id,
@@ -140,13 +155,21 @@ impl Restore {
             new_name,
             wait,
         } = self.point;
-        let mut points = get(context, source, Some(&name)).await?;
+        let mut points = match copy.policy {
+            Some(_) => named(context, source, Some(&name)).await?,
+            None => get(context, source, Some(&name)).await?,
+        };
         // Times in this form sort as text, and a shorter one includes its whole day or minute.
         let is_in_time = |it: &RecoveryPoint| {
             at.as_ref()
                 .is_none_or(|at| output::time(it.at_ms)[..at.len()] <= **at)
         };
         points.retain(|it| id.is_none_or(|id| id == it.id) && is_in_time(it));
+        if copy.policy.is_some() && id.is_none() && (points.is_empty() || copy.snapshot.is_some()) {
+            return copy
+                .restore_volume(context, &name, new_name.as_ref(), at)
+                .await;
+        }
         // Salvage that is not saved yet is still the newest, and an older one must not silently take its place.
         let is_left =
             |it: &&RecoveryPoint| it.is_restorable || source == Source::Salvage && !it.is_purging;
@@ -155,12 +178,14 @@ impl Restore {
             .rfind(is_left)
             .or(points.last())
             .ok_or_else(|| not_found(source, name.as_str()))?;
-        let (path, request) = (
-            format!("{PATH}/{}/restore", point.id),
-            json!({"name": new_name, "disks_only": self.disks_only}),
-        );
-        let restored: PointRestored =
-            wait::with_progress("restoring", context.change(Method::POST, &path, request)).await?;
+        let path = format!("{PATH}/{}/restore", point.id);
+        let mut request = json!({"name": new_name, "disks_only": self.disks_only});
+        let restored: PointRestored = if let Some(policy) = copy.policy {
+            request["from_copy"] = json!(policy);
+            download(context, &path, &request).await?
+        } else {
+            wait::with_progress("restoring", context.change(Method::POST, &path, request)).await?
+        };
         restored
             .notes
             .iter()
@@ -186,6 +211,36 @@ impl Restore {
             &format!("{what}: restored as of {} UTC", output::time(point.at_ms)),
         )
     }
+}
+
+impl FromCopy {
+    async fn restore_volume(
+        self,
+        context: &Context,
+        volume: &Name,
+        new_name: Option<&Name>,
+        at: Option<String>,
+    ) -> Ended {
+        let name = new_name.unwrap_or(volume);
+        let request = json!({"from_copy": self.policy, "volume": volume, "snapshot": self.snapshot, "at": at, "name": name});
+        let restored = download(context, "/v1/volume-restores", &request).await?;
+        context.print(
+            &restored,
+            &format!("volume {name}: restored from the second store"),
+        )
+    }
+}
+
+/// A download takes as long as its disks are large, so this has no time limit.
+async fn download(
+    context: &Context,
+    path: &str,
+    request: &serde_json::Value,
+) -> Result<PointRestored, Failure> {
+    let restored = context
+        .node
+        .ask_patiently(Method::POST, path, Some(request));
+    Ok(wait::with_progress("restoring from the second store", restored).await?)
 }
 
 impl Items {
@@ -312,7 +367,7 @@ pub(crate) async fn fate(context: &Context, purge: bool, disks: &str) -> String 
 }
 
 /// Oldest first.
-async fn get(
+async fn named(
     context: &Context,
     source: Source,
     name: Option<&Name>,
@@ -327,6 +382,16 @@ async fn get(
             (it.name.as_str(), it.namespace.as_ref().map(Name::as_str))
         })?;
     }
+    Ok(all)
+}
+
+/// Like [`named`], and refuses the name of a disk that is saved with its VM.
+async fn get(
+    context: &Context,
+    source: Source,
+    name: Option<&Name>,
+) -> Result<Vec<RecoveryPoint>, Failure> {
+    let all = named(context, source, name).await?;
     if let Some(name) = name.filter(|_| all.is_empty()) {
         let others: Vec<RecoveryPoint> = context.ask(Method::GET, PATH, None).await?;
         if let Some(it) = others

@@ -34,6 +34,9 @@ pub(crate) struct Arguments {
     /// Nodes offer this many vCPUs for each of their CPUs (initially 4)
     #[arg(long, value_name = "COUNT")]
     vcpus_per_cpu: Option<u32>,
+    /// Read and check all stored data this often; 0 turns the scrub off (initially 30d)
+    #[arg(long, value_name = "DURATION", value_parser = input::seconds)]
+    scrub: Option<u64>,
 }
 
 impl Arguments {
@@ -78,6 +81,14 @@ impl Arguments {
         table.row([
             "vcpus-per-cpu".to_owned(),
             settings.vcpus_per_cpu.unwrap_or(4).to_string(),
+        ]);
+        settings.scrub_s = self
+            .scrub
+            .map(|it| it.try_into().unwrap_or(u32::MAX))
+            .or(settings.scrub_s);
+        table.row([
+            "scrub".to_owned(),
+            output::duration(settings.scrub_interval_s().into()),
         ]);
         if settings != before {
             context

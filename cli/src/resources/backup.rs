@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_api::model::Name;
 use blixard_api::recovery::{ClusterRestored, PolicyStatus, Source};
+use blixard_api::resources::Done;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -55,7 +56,19 @@ pub(crate) enum Command {
     #[command(
         after_help = "Example:\n  blixard backup restore db --at '2026-12-31 03:00' --as db-old"
     )]
-    Restore(recovery::Restore),
+    Restore {
+        #[command(flatten)]
+        restore: recovery::Restore,
+        #[command(flatten)]
+        copy: recovery::FromCopy,
+    },
+    /// Set how long a policy's second store keeps what the first one has deleted
+    #[command(after_help = "Example:\n  blixard backup keep-deleted nightly 30")]
+    KeepDeleted {
+        name: Name,
+        /// 0 lets deletions reach the second store at the next run (initially 7)
+        days: u16,
+    },
     /// Delete a policy; its snapshots and copies stay
     #[command(
         visible_alias = "rm",
@@ -81,7 +94,22 @@ impl Command {
             }
             Self::Run { name, timeout } => run_now(context, &name, timeout).await,
             Self::Show { name } => recovery::list(context, Source::Backup, name.as_ref()).await,
-            Self::Restore(arguments) => Box::pin(arguments.run(context, Source::Backup)).await,
+            Self::Restore { restore, copy } => {
+                Box::pin(restore.run_with(context, Source::Backup, copy)).await
+            }
+            Self::KeepDeleted { name, days } => {
+                let path = format!("/v1/backups/{name}/keep-deleted");
+                context
+                    .change::<Done>(Method::POST, &path, json!(days))
+                    .await?;
+                BACKUP
+                    .report(
+                        context,
+                        &name,
+                        &format!("keeps deleted data for {days} days"),
+                    )
+                    .await
+            }
         }
     }
 }

@@ -60,6 +60,11 @@ pub fn scrub() -> Call<Option<ScrubDocument>> {
     Call::new(Method::GET, "/api/scrub")
 }
 
+/// Schedules the scrub until the server restarts. An interval in the server's configuration takes precedence.
+pub fn schedule_scrub(interval_s: u32) -> Call<ScrubSetting> {
+    Call::new(Method::PUT, "/api/scrub").with(&ScrubSetting { interval_s })
+}
+
 pub fn collect_garbage(wanted: &GcDocument) -> Call<OperationDocument> {
     Call::new(Method::POST, "/api/gc").with(wanted)
 }

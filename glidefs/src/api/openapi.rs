@@ -35,6 +35,7 @@ const ROUTES: &[(&str, &str, Schema, Schema, Schema)] = &[
     ("get /api/cache", "List cached volumes", NONE, NONE, list::<CachedDocument>),
     ("put /api/formats", "Allow newer formats for placed volumes", NONE, of::<FormatsDocument>, of::<FormatsDocument>),
     ("get /api/scrub", "Show the background scrub", NONE, NONE, |all| json!({"anyOf": [of::<ScrubDocument>(all), {"type": "null"}]})),
+    ("put /api/scrub", "Schedule the background scrub until a restart", NONE, of::<ScrubSetting>, of::<ScrubSetting>),
     ("get /api/journals", "List Ceph journals", NONE, NONE, list::<DurabilityDocument>),
     ("get /api/exports", "List exports", of::<ListQuery>, NONE, list::<ExportDocument>),
     ("get /api/exports/{name}", "Show an export", NONE, NONE, EXPORT),

@@ -8,7 +8,8 @@ use super::{Answer, Api, Body, Name, parse};
 use crate::control::{
     CacheSetting, CachedDocument, ConfirmDocument, DiffDocument, DiffQuery, DurabilityDocument,
     DurabilityStatus, ExportDocument, FormatsDocument, GuestDocument, HealedDocument,
-    PlacementRequest, Reply, Request, RootDocument, ScrubDocument, SetDurability, SpaceDocument,
+    PlacementRequest, Reply, Request, RootDocument, ScrubDocument, ScrubSetting, SetDurability,
+    SpaceDocument,
 };
 
 pub(super) async fn list_cached(State(api): State<Api>) -> Answer<Vec<CachedDocument>> {
@@ -41,6 +42,13 @@ pub(super) async fn heal(State(api): State<Api>, name: Name, body: Body) -> Answ
 
 pub(super) async fn scrub(State(api): State<Api>) -> Json<Option<ScrubDocument>> {
     Json(api.scrub.borrow().clone())
+}
+
+pub(super) async fn schedule_scrub(State(api): State<Api>, body: Body) -> Answer<ScrubSetting> {
+    let setting: ScrubSetting = parse(&body?, "{\"interval_s\": 2592000}")?;
+    api.scrub_setting
+        .send_if_modified(|it| std::mem::replace(it, setting) != setting);
+    Ok(Json(setting))
 }
 
 pub(super) async fn space(State(api): State<Api>, name: Name) -> Answer<SpaceDocument> {

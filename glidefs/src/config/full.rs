@@ -12,7 +12,6 @@ use super::cloud::CloudSettings;
 use super::{Config, ConfigError, Environment, Source, StoreAccess, TlsSettings};
 use crate::scrub::ScrubSchedule;
 
-const SCRUB_BYTES_PER_S: u64 = 16 << 20;
 const ADVERTISED_HOST: &str = "servers.api.advertised_host";
 const DURABILITY: &str = "servers.nbd.durability";
 const INLINE_SMALL_SYNCS: &str = "servers.nbd.inline_small_syncs";
@@ -194,7 +193,7 @@ fn scrub(source: &mut Source<'_>) -> Option<ScrubSchedule> {
     let interval = Duration::from_secs(interval_s.filter(|it| *it > 0)?);
     Some(ScrubSchedule::new(
         interval,
-        bytes_per_s.unwrap_or(SCRUB_BYTES_PER_S),
+        bytes_per_s.unwrap_or(ScrubSchedule::DEFAULT_BYTES_PER_S),
     ))
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use blixard_api::definition::VmDefinition;
 use blixard_api::model::Name;
+use blixard_api::operations::BackupPolicy;
 use orchestrator_cluster::raft::{AskError, Cluster};
 use orchestrator_state::{Change, Done, OperationChange, OperationKind, Role};
 use tokio::sync::{oneshot, watch};
@@ -30,7 +31,12 @@ pub enum Task {
         name: String,
         with_memory: bool,
     },
-    /// Snapshots these disks at one instant, without a record. A backup has its own catalog and cleanup.
+    /// Lists a backup of the VM, unless the run with this snapshot name has, and deletes the policy's expired snapshots.
+    BackUp {
+        policy: Box<BackupPolicy>,
+        snapshot: String,
+    },
+    /// Snapshots these disks at one instant, without a record.
     SnapshotDisks {
         name: String,
         disks: Vec<Name>,

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use blixard_api::model::Name;
+use blixard_api::recovery::backup_snapshot;
+use blixard_api::resources::Snapshot;
 use orchestrator_cluster::raft::Cluster;
 use orchestrator_state::{ArchiveChange, Change, Checkpoint, SnapshotChange, Vm};
 
@@ -120,6 +122,19 @@ impl<D: Storage> Snapshots<'_, D> {
         Ok(self.disks.remove_snapshot(disk, snapshot).await?)
     }
 
+    /// The snapshots among `all` that the policy's retention deletes now.
+    pub async fn expired(
+        &self,
+        disk: &Name,
+        all: Vec<Snapshot>,
+        policy: &Name,
+        keep: u8,
+    ) -> Result<Vec<String>, StepError> {
+        let names = all.into_iter().map(|it| it.name).collect();
+        let replica = self.cluster.current().await?;
+        Ok(replica.look(|state| state.expired_snapshots(disk, names, policy, keep)))
+    }
+
     /// Deletes the oldest automatic snapshots, other than `spared`, until at most `keep` are left and `room` more snapshots
     /// fit. Returns whether they do.
     pub async fn prune_automatic(
@@ -147,4 +162,11 @@ impl<D: Storage> Snapshots<'_, D> {
 
 pub fn disks_of(vm: &Vm) -> Vec<Name> {
     vm.spec.disks.iter().map(|it| it.name.clone()).collect()
+}
+
+/// The names for a policy's snapshots at this time and at each later second.
+pub fn backup_names(policy: &Name, at_ms: u64) -> impl Iterator<Item = String> {
+    let times = ((at_ms / 1000).cast_signed()..)
+        .map(|it| jiff::Timestamp::from_second(it).unwrap_or_default());
+    times.map(|it| backup_snapshot(policy, &it.strftime("%Y%m%d-%H%M%S").to_string()))
 }

@@ -20,6 +20,8 @@ pub struct Metrics {
     pub ingress: Family<Label<u16>, Histogram>,
     pub api_requests: Family<Label<u16>, Counter>,
     pub state_backup_failing: Gauge,
+    pub scrub_damaged: Gauge,
+    pub scrub_finished_s: Gauge,
     pub log_records_dropped: Counter,
 }
 
@@ -32,6 +34,8 @@ pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
     ingress: Family::new_with_constructor(seconds),
     api_requests: Family::default(),
     state_backup_failing: Gauge::default(),
+    scrub_damaged: Gauge::default(),
+    scrub_finished_s: Gauge::default(),
     log_records_dropped: Counter::default(),
 });
 
@@ -85,16 +89,30 @@ impl Metrics {
             "API requests, by status code",
             self.api_requests.clone(),
         );
-        all.register(
-            "state_backup_failing",
-            "1 if this leader cannot back up the cluster state",
-            self.state_backup_failing.clone(),
-        );
+        self.register_recovery(&mut all);
         all.register(
             "log_records_dropped",
             "Log records that did not reach the OTLP receiver",
             self.log_records_dropped.clone(),
         );
         all
+    }
+
+    fn register_recovery(&self, all: &mut Registry) {
+        all.register(
+            "state_backup_failing",
+            "1 if this leader cannot back up the cluster state",
+            self.state_backup_failing.clone(),
+        );
+        all.register(
+            "scrub_damaged",
+            "Volumes and snapshots in the store that the scrub has found damaged",
+            self.scrub_damaged.clone(),
+        );
+        all.register(
+            "scrub_finished_timestamp_seconds",
+            "When the latest complete pass of the scrub ended, or 0",
+            self.scrub_finished_s.clone(),
+        );
     }
 }

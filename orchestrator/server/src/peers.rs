@@ -166,7 +166,7 @@ async fn readdress(State(cluster): State<Cluster>, Json(place): Json<Place>) -> 
 }
 
 async fn back_up(node: State<Node>, Json(request): Json<VmBackup>) -> Reply<u64> {
-    super::to_completion(async move { node.back_up_local_vm(&request).await }).await
+    super::to_completion(async move { request.run(&node.cluster, &node.operations).await }).await
 }
 
 async fn seat(State(cluster): State<Cluster>, Json(who): Json<NodeId>) -> Reply<()> {

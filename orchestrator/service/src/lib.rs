@@ -48,7 +48,7 @@ use orchestrator_node::operations::{Operations, Outcome, Task};
 use orchestrator_node::snapshots::Snapshots;
 use orchestrator_state::{Change, Done, Refused, State, Vm};
 use orchestrator_vmm::drivers::Drivers;
-pub use recovery::backups::VmBackup;
+pub use recovery::backups::{Backend as BackupBackend, Backups, VmBackup};
 pub use resources::ingress::certified_key;
 pub use sessions::balancer::{Balancer, Endpoint};
 pub use sessions::calls::{GuestCall, JobOutput, Output};

@@ -28,7 +28,7 @@ impl<H, S> Node<H, S> {
         options: &Options,
     ) -> Result<Option<Peer>> {
         let other = node.filter(|it| *it != self.cluster.me && !options.passed_on);
-        other.map(|it| self.peer(it)).transpose()
+        other.map(|it| Peer::new(&self.cluster, it)).transpose()
     }
 
     /// The other nodes that are not lost.
@@ -40,19 +40,22 @@ impl<H, S> Node<H, S> {
                 .filter(|(id, it)| **id != self.cluster.me && !it.is_lost);
             Vec::from_iter(others.map(|it| *it.0))
         });
-        others.into_iter().flat_map(|it| self.peer(it)).collect()
-    }
-
-    fn peer(&self, node: NodeId) -> Result<Peer> {
-        Ok(Peer {
-            node,
-            client: self.cluster.client(node)?,
-            cluster: self.cluster.clone(),
-        })
+        others
+            .into_iter()
+            .flat_map(|it| Peer::new(&self.cluster, it))
+            .collect()
     }
 }
 
 impl Peer {
+    pub(crate) fn new(cluster: &Cluster, node: NodeId) -> Result<Self> {
+        Ok(Self {
+            node,
+            client: cluster.client(node)?,
+            cluster: cluster.clone(),
+        })
+    }
+
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         Ok(self
             .client

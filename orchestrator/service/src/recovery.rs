@@ -2,6 +2,8 @@
 
 pub(super) mod backups;
 pub(super) mod cluster_state;
+mod copies;
 pub(super) mod drill;
 pub(super) mod recovery_points;
+mod scrub;
 pub(super) mod trash;

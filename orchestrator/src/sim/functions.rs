@@ -112,6 +112,7 @@ impl Fleet {
                     stage: play.stage.clone(),
                     node: id,
                 },
+                &play.nodes[&id].operations,
             )
             .merge(remote::routes(&functions)),
         );

@@ -39,11 +39,11 @@ enum Fault {
     Power,
 }
 
-fn name(text: &str) -> Name {
+pub(super) fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-async fn state(play: &mut Play) -> State {
+pub(super) async fn state(play: &mut Play) -> State {
     loop {
         if let Ok(replica) = play.able().current().await {
             return replica.look(State::clone);
@@ -52,7 +52,7 @@ async fn state(play: &mut Play) -> State {
 }
 
 /// Waits until no operation is left, and every VM is where it should be.
-async fn settle(play: &mut Play) -> State {
+pub(super) async fn settle(play: &mut Play) -> State {
     let began = Instant::now();
     loop {
         sleep(Duration::from_millis(500)).await;
@@ -115,7 +115,7 @@ async fn prepare(play: &mut Play, kind: Kind, key: &str) -> (Vm, NodeId) {
 }
 
 /// Leaves the disk of a deleted VM.
-async fn create_volume(play: &mut Play, name: &Name) {
+pub(super) async fn create_volume(play: &mut Play, name: &Name) {
     let spec = from_value(
         json!({"name": name, "memory_mb": 64, "kernel": "/k", "disks": [{"name": name}]}),
     )

@@ -14,6 +14,7 @@ mod closures;
 mod drill;
 mod exports;
 mod restore;
+mod runs;
 mod salvage;
 mod snapshots;
 mod surroundings;
@@ -29,6 +30,7 @@ use blixard_api::volume::ExportName;
 use serde::{Deserialize, Serialize};
 
 use super::{Assignment, Kind, Memory, Refused, State, Vm};
+pub use runs::{RecordedRun, RunChange};
 pub use salvage::{Salvage, SalvageStage};
 pub use snapshots::{SnapshotChange, SnapshotPlan};
 
@@ -90,6 +92,10 @@ pub enum ArchiveChange {
         snapshot: String,
         export: ExportName,
     },
+    /// A step of a recorded backup run. Before schema 13, a run has only `RunEnded`.
+    Run(RunChange),
+    /// Sets how long the policy's second store keeps deleted data.
+    KeepDeleted { policy: Name, days: u16 },
     /// `is_complete`: the run counts toward the retention of deleted data.
     RunEnded {
         policy: Name,
@@ -116,6 +122,12 @@ pub struct Archive {
     pub salvage: BTreeMap<u64, Salvage>,
     /// For each policy, the Ceph data that its last copy lacks.
     pub left_out: BTreeMap<Name, Vec<String>>,
+    /// The unfinished run of each policy.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub runs: BTreeMap<Name, RecordedRun>,
+    /// By policy. One from before schema 13 has no entry until it is set.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub keep_deleted_days: BTreeMap<Name, u16>,
     pub(super) exports: exports::Exports,
     /// The store paths that were last copied to the binary cache, newest first.
     closures: Vec<String>,
@@ -420,20 +432,17 @@ impl State {
                 self.may_lock(disk, super::Access::Offline)?;
                 self.lock_volume(disk.clone(), *node, token.clone(), at_ms)?;
             }
-            ArchiveChange::BackedUp { snapshot, saved } => {
-                let taken = self.archive.backups.entry(snapshot.clone()).or_default();
-                taken.insert(self.revision, (**saved).clone());
-            }
+            ArchiveChange::BackedUp { snapshot, saved } => self.add_backup(snapshot, saved)?,
             ArchiveChange::ForgetBackup { snapshot, export } => {
-                self.archive.forget_backups(Some(snapshot), export);
+                self.forget_backups(Some(snapshot), export);
             }
+            ArchiveChange::Run(change) => self.change_run(change, at_ms)?,
+            ArchiveChange::KeepDeleted { policy, days } => self.keep_deleted(policy, *days)?,
             ArchiveChange::RunEnded {
                 policy,
                 is_complete,
                 left_out,
-            } => {
-                self.archive.end_run(policy, *is_complete, left_out);
-            }
+            } => self.archive.end_run(policy, *is_complete, left_out),
             ArchiveChange::Salvaged { id, bytes } => self.record_salvage(*id, *bytes, at_ms),
             ArchiveChange::SalvageDropped(id) => _ = self.archive.salvage.remove(id),
         }

@@ -27,7 +27,8 @@ pub use blixard_api::resources::{Done, Event, Phase, Wanted};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use archive::{
-    ArchiveChange, Retention, Salvage, SalvageStage, SnapshotChange, SnapshotPlan, archived_disk,
+    ArchiveChange, RecordedRun, Retention, RunChange, Salvage, SalvageStage, SnapshotChange,
+    SnapshotPlan, archived_disk,
 };
 use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use blixard_api::network::{IngressSpec, ServiceSpec};

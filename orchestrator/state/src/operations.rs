@@ -91,6 +91,11 @@ pub enum OperationKind {
     ChangeDisk { vm: Name },
     /// Writes the volumes of the image version with this ID. Recovery deletes that version.
     Import { id: Name },
+    /// Keeps volumes that were read from a backup copy while a restore forks them. Recovery purges them.
+    Download {
+        name: Name,
+        volumes: Vec<ExportName>,
+    },
 }
 
 /// The operation's ID is also the fork's request ID, which proves later that the operation created the volume.
@@ -133,13 +138,14 @@ impl OperationKind {
             | Self::TemporarySnapshot { vm: subject, .. }
             | Self::Rollback { vm: subject, .. }
             | Self::ChangeDisk { vm: subject }
+            | Self::Download { name: subject, .. }
             | Self::Import { id: subject } => subject,
         }
     }
 
     /// Whether other operations on its subject must wait for it.
     pub fn is_exclusive(&self) -> bool {
-        !matches!(self, Self::TemporarySnapshot { .. })
+        !matches!(self, Self::TemporarySnapshot { .. } | Self::Download { .. })
     }
 
     pub fn forks(&self) -> &[ForkedVolume] {
@@ -159,6 +165,7 @@ impl OperationKind {
             Self::Rollback { .. } => "rollback",
             Self::ChangeDisk { .. } => "disk change",
             Self::Import { .. } => "import",
+            Self::Download { .. } => "restore",
         }
     }
 
@@ -259,7 +266,10 @@ impl State {
         };
         let needs_disks = !matches!(
             operation.kind,
-            OperationKind::Fork { .. } | OperationKind::Spare { .. } | OperationKind::Import { .. }
+            OperationKind::Fork { .. }
+                | OperationKind::Spare { .. }
+                | OperationKind::Import { .. }
+                | OperationKind::Download { .. }
         );
         match self
             .vms

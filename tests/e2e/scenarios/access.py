@@ -42,6 +42,7 @@ operator POST gitops/_/sync gitops/_/approve deployments secrets
 admin GET tokens tokens/_ audit
 admin POST volumes/_/mirror pools/_/peer nix-closures nodes/_/drain leave invitations
 admin POST rotate-ca restore tokens namespaces backups/_/run backups gitops
+admin POST backups/_/keep-deleted volume-restores
 admin PUT settings storage pools namespaces gitops backups
 admin DELETE nodes/_ tokens/_ namespaces/_ gitops/_ backups/_
 """

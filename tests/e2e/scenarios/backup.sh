@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A backup to a second store, and a restore on a new cluster after the node and its store are lost.
+# A backup to a second store, restores from that copy, the scrub, and a restore on a new cluster after the node and its store are lost.
 # recovery.sh has the long variant, with Linux guests.
 # shellcheck source=tests/e2e/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
@@ -21,6 +21,43 @@ before=$(last_count db)
 blixard backup run nightly
 after=$(last_count db)
 await_count db 3
+
+step 'the copy restores a VM, with its memory if it was suspended'
+blixard backup restore db --from-copy nightly --as copied
+await_count copied
+booted_with copied "$before" $((after + 1))
+blixard backup restore idle --from-copy nightly --as resumed
+await_count resumed
+prints "$idle_boot" last_boot resumed
+counter_lost_nothing resumed
+blixard vm delete copied --purge
+blixard vm delete resumed --purge
+eventually prints '' find store -path '*/download.*/seg/*' -type f
+
+step 'the copy keeps a volume that was purged with its backups'
+json_matches '.[0].keep_deleted_days == 7' blixard --json backup list
+blixard backup create copy --keep 0 --schedule '0 0 29 2 *' --copy-to "$BUCKET/third"
+blixard backup keep-deleted copy 2
+create_counter gone
+blixard vm stop gone --now
+count=$(last_count gone)
+blixard backup run copy
+blixard vm delete gone --purge
+blixard backup run copy
+blixard backup restore gone --from-copy copy --as root
+blixard backup restore gone-b --from-copy copy
+refuses 'the copy has no' blixard backup restore absent --from-copy copy
+blixard vm create back --memory 32 --disk root --disk gone-b
+await_count back
+booted_with back "$count"
+blixard vm stop back --now
+
+step 'the scrub reports damage'
+blixard cluster settings --scrub 1s
+find store -path '*/download.*/seg/*' -type f -delete
+eventually refuses 'in the store are damaged' blixard doctor
+eventually json_matches 'any(.about == "back" and (.what | contains("the scrub has found damage")))' blixard --json events
+curl -fsS --unix-socket "$BLIXARD_SOCKET" http://node/metrics | grep '^blixard_scrub_damaged [1-9]'
 
 step 'a new cluster restores it'
 kill_node 1

@@ -5,6 +5,7 @@
 #   local        the control: the `glidefs` class loses commits within three failovers
 # The argument `wal` needs no Ceph. With the WAL on a second `glidefs` disk, the database is consistent after each of ROUNDS
 # failovers (default 10).
+# The argument `backup` needs none either. A backup of the class `durable` during pgbench survives the cluster and its store.
 # shellcheck source=tests/e2e/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
 # shellcheck source=tests/e2e/scenarios/ceph.sh
@@ -13,6 +14,7 @@
 . "$SCENARIOS/oci.sh"
 CHECKS=(replicated local)
 [[ ${1:-} != wal ]] || CHECKS=(wal) ROUNDS=${ROUNDS:-10}
+[[ ${1:-} != backup ]] || CHECKS=(backup)
 ROUNDS=${ROUNDS:-20} PATIENCE=${PATIENCE:-600}
 NODE_CONFIG='raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 3000 }'
 POSTGRES=$(dirname "$(printf '%s\n' /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)")
@@ -20,9 +22,9 @@ export LC_ALL=C PGUSER=postgres PGHOST=192.0.2.1 PGPORT=5432 PGCONNECT_TIMEOUT=1
 
 setup() {
     build_image
-    [[ ${CHECKS[0]} == wal ]] || start_ceph 3
-    start_cluster 3
-    [[ ${CHECKS[0]} == wal ]] || connect_ceph --user admin
+    [[ ${CHECKS[0]} != replicated ]] || start_ceph 3
+    if [[ ${CHECKS[0]} == backup ]]; then start_cluster 1; else start_cluster 3; fi
+    [[ ${CHECKS[0]} != replicated ]] || connect_ceph --user admin
     blixard image import postgres oci-archive:postgres.tar
 }
 
@@ -99,6 +101,44 @@ check_wal() {
         step "consistent, with $transfers transfers"
     done
     ((transfers > 0)) || fail 'no transfer was published, so this test cannot detect torn disks'
+}
+
+check_backup() {
+    local load before
+    create_database durable
+    sql -c 'CREATE EXTENSION amcheck'
+    "$POSTGRES/pgbench" --initialize --init-steps dtGp --quiet
+    blixard backup create nightly --schedule '0 0 29 2 *' --copy-to "$BUCKET/second"
+    "$POSTGRES/pgbench" --no-vacuum --client 4 --time 3600 2>pgbench.log &
+    load=$!
+    for _ in 1 2 3; do
+        eventually json_matches ". > ${before:-0} + 20" sql -c 'SELECT count(*) FROM pgbench_history'
+        before=$(sql -c 'SELECT count(*) FROM pgbench_history')
+        blixard backup run nightly
+    done
+    kill -0 "$load" || fail "pgbench stopped early: $(<pgbench.log)"
+
+    step "the cluster and its store are lost after $before commits"
+    kill_node 1
+    kill "$load" 2>/dev/null || true
+    eventually rm -rf n1 store
+    STORE_URL=$BUCKET/second add_host 2
+    start_node 2
+    PGHOST=192.0.2.2 BLIXARD_SOCKET="$WORK/n2/blixard.sock"
+    blixard cluster restore
+    has_commits "$before"
+
+    step 'the last listed backup has them too'
+    blixard vm delete "$vm"
+    blixard backup restore "$vm"
+    has_commits "$before"
+}
+
+# has_commits COUNT: the database is intact, and has at least that many whole pgbench transactions.
+has_commits() {
+    eventually sql -c 'SELECT 1'
+    "$POSTGRES/pg_amcheck" --heapallindexed --parent-check postgres
+    prints 't|t' sql -c "SELECT count(*) >= $1, sum(delta) = (SELECT sum(abalance) FROM pgbench_accounts) FROM pgbench_history"
 }
 
 # Each transfer goes from an even to an odd account. The checkpoints keep the data disk as busy as the WAL.

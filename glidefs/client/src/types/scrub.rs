@@ -24,6 +24,15 @@ pub struct ScrubDocument {
     pub damaged: BTreeMap<String, String>,
 }
 
+/// The request and the response of `PUT /api/scrub`.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ScrubSetting {
+    /// From the start of one pass to that of the next. 0 turns the scrub off.
+    pub interval_s: u32,
+}
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]

@@ -2,6 +2,7 @@
 //!
 //! Each takes the place of its VM's next step. So nothing else pauses, resumes or stops that VM meanwhile.
 
+mod backup;
 pub(super) mod fork;
 mod recovery;
 mod rollback;
@@ -58,9 +59,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             for request in std::mem::take(&mut inbox.queue) {
                 let is_unclean =
                     unclean.contains(&request.vm) && request.queued_at.elapsed() < CLEANUP_WAIT_MAX;
-                // A backup may hold the VM's lock, for which its recovery and its start would wait.
-                let must_wait = (work.tasks >= TASKS_MAX || is_unclean)
-                    && !matches!(request.task, Task::SnapshotDisks { .. });
+                let must_wait = work.tasks >= TASKS_MAX || is_unclean;
                 if must_wait || !is_due(&request.vm) || work.busy.contains(&request.vm) {
                     inbox.queue.push_back(request);
                 } else if !request.reply.is_closed() {
@@ -133,6 +132,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 let vm = vm?;
                 self.unless_needed(&vm, self.take_snapshot(recorder, &vm, &name, with_memory))
                     .await
+            }
+            Task::BackUp { policy, snapshot } => {
+                let vm = vm?;
+                let taken =
+                    self.unless_needed(&vm, self.back_up(recorder, &vm, &policy, &snapshot));
+                return taken.await.map(|()| Outcome::default());
             }
             Task::SnapshotDisks { name, disks } => {
                 let vm = vm?;

@@ -32,6 +32,7 @@ pub(super) fn operations() -> Vec<Operation> {
         op("POST /v1/gitops/{name}/sync", Operator, GITOPS, "Apply the branch now", sync),
         op("POST /v1/gitops/{name}/approve", Operator, GITOPS, "Let a commit prune everything", approve).takes(of::<String>),
         op("POST /v1/backups/{name}/run", Admin, Object(Kind::Backup), "Run a backup now", back_up),
+        op("POST /v1/backups/{name}/keep-deleted", Admin, Object(Kind::Backup), "Set the days for which the copy keeps deleted data", keep_deleted).takes(of::<u16>),
     ]
 }
 
@@ -114,6 +115,15 @@ async fn approve(
     commit: Json<String>,
 ) -> Reply<Done> {
     node.approve_commit(key, &commit, &options).await.map(Json)
+}
+
+async fn keep_deleted(
+    node: State<Node>,
+    Extension(Key(key)): Extension<Key>,
+    options: Query<Options>,
+    days: Json<u16>,
+) -> Reply<Done> {
+    node.keep_deleted(key, days.0, &options).await.map(Json)
 }
 
 async fn back_up(

@@ -4,7 +4,7 @@ use axum::extract::{Path, Query, State};
 use axum::{Extension, Json};
 use blixard_api::access::AccessRole::{Admin, Operator, Viewer};
 use blixard_api::model::Name;
-use blixard_api::recovery::{PointRestored, Purge, RecoveryPoint, RestorePoint};
+use blixard_api::recovery::{PointRestored, Purge, RecoveryPoint, RestorePoint, RestoreVolume};
 use blixard_api::requests::Options;
 use blixard_api::resources::Done;
 use blixard_api::resources::Snapshot;
@@ -39,6 +39,7 @@ pub(super) fn operations() -> Vec<Operation> {
         op("POST /v1/pools/{name}/peer", Admin, Cluster, "Pair a pool with another site", peer).takes(of::<Peering>).returns(of::<String>),
         op("GET /v1/recovery-points", Viewer, Namespace, "List the trash, backups and salvage", list_points).lists::<RecoveryPoint>(),
         op("POST /v1/recovery-points/{id}/restore", Operator, Namespace, "Restore a VM or volume", restore).takes(of::<RestorePoint>).returns(of::<PointRestored>),
+        op("POST /v1/volume-restores", Admin, Namespace, "Restore a volume from a second store", restore_volume).takes(of::<RestoreVolume>).returns(of::<PointRestored>),
         op("DELETE /v1/recovery-points/{id}", Operator, Namespace, "Purge an item of the trash, or dismiss salvage", delete_point).query::<Purge>(),
     ]
 }
@@ -150,6 +151,15 @@ async fn restore(
     node.restore_point(&caller, id.0, body.0, &options)
         .await
         .map(Json)
+}
+
+async fn restore_volume(
+    node: State<Node>,
+    caller: Extension<Caller>,
+    options: Query<Options>,
+    Json(body): Json<RestoreVolume>,
+) -> Reply<PointRestored> {
+    crate::to_completion(async move { node.restore_volume(&caller, body, &options).await }).await
 }
 
 async fn delete_point(

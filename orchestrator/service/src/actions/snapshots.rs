@@ -288,10 +288,14 @@ impl Node {
         for (item, disk) in disks.iter().rev() {
             let deleted = match item {
                 // Without the record, the item may be purged meanwhile.
-                Some(id) => self
-                    .prune_item(*id, disk, vec![name.to_owned()])
-                    .await
-                    .or(Ok(())),
+                Some(id) => crate::recovery::backups::prune_item(
+                    &self.snapshots(),
+                    *id,
+                    disk,
+                    vec![name.to_owned()],
+                )
+                .await
+                .or(Ok(())),
                 None if vm.existing_disks().any(|it| it == disk) => self
                     .snapshots()
                     .remove(disk, name)

@@ -1,171 +1,293 @@
 //! Runs backup policies on the steward: snapshots with retention, then a copy to the second store.
+//!
+//! A run is recorded before its first effect, and each of its steps can be repeated. So the next steward continues it.
 
-mod snapshots;
+mod plan;
+mod retention;
+mod subjects;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use blixard_api::function::CronTrigger;
 use blixard_api::model::Name;
 use blixard_api::operations::{BackupPolicy, BackupRun, BackupStatus};
-use blixard_api::recovery::backup_snapshot;
-use blixard_api::requests::Options;
-use tokio::process::Command;
-
-use crate::{ApiError, Node, Result};
-use orchestrator_node::functions::triggers::cron;
+use blixard_api::resources::Snapshot;
+use blixard_api::volume::SnapshotAction;
+use futures_util::{StreamExt as _, stream};
+use orchestrator_cluster::raft::{AskError, Cluster};
+use orchestrator_node::operations::Operations;
+use orchestrator_node::snapshots::backup_names;
+use orchestrator_node::storage::Storage;
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_runtime::program;
-use orchestrator_state::{ArchiveChange, AutomationChange, State, Wanted, includes};
-pub use snapshots::VmBackup;
+use orchestrator_state::{ArchiveChange, AutomationChange, Change, RecordedRun, RunChange};
+use tokio::time::{Instant, sleep};
+
+use crate::{ApiError, Result};
+use plan::Subject;
+pub(crate) use plan::{next_ms, problem};
+pub(crate) use retention::prune_item;
+pub use subjects::VmBackup;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const COPY_WAIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// A run names at most this many things that it left out.
-const LEFT_OUT_MAX: usize = 1000;
-/// A run may take this long before its policy counts as overdue.
-const OVERDUE_MS: u64 = 10 * 60 * 1000;
+/// VMs and volumes that a run takes at once.
+const CONCURRENT_MAX: usize = 16;
+/// A VM or volume that nothing else is changing gets this many tries.
+const ATTEMPTS_MAX: u32 = 8;
+/// One that is starting, migrating or otherwise in use is tried for this long.
+const CHANGE_WAIT_MAX: Duration = Duration::from_secs(300);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The unit of a backup: a whole VM or a single volume.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Subject {
-    Vm(Name),
-    Volume(Name),
+/// The effects of a run that need more than the cluster and the agents.
+pub trait Backend {
+    /// Whether another cluster has restored this one's state.
+    fn is_fenced(&self) -> impl Future<Output = bool>;
+
+    /// Acts on whichever node has the volume. Returns its snapshots afterwards, oldest first.
+    fn snapshots(
+        &self,
+        volume: &Name,
+        action: &SnapshotAction,
+    ) -> impl Future<Output = Result<Vec<Snapshot>>>;
+
+    /// Copies the store with the cluster's state, and returns the bytes that it copied.
+    fn copy(
+        &self,
+        target: &str,
+        keep_deleted_days: Option<u16>,
+    ) -> impl Future<Output = Result<u64>>;
+
+    /// Whether the Nix cache is outside the store.
+    fn has_nix_cache(&self) -> bool;
 }
 
-impl Node {
-    /// Runs that were missed are made up once.
-    pub async fn run_backups(&self) {
+/// The controller of all backup policies.
+pub struct Backups<B, D> {
+    pub cluster: Cluster,
+    pub operations: Operations,
+    pub disks: D,
+    pub backend: B,
+}
+
+impl<B: Backend, D: Storage> Backups<B, D> {
+    /// Never returns.
+    pub async fn run(&self) {
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let due = self.cluster.known().look(|state| {
-                state
-                    .automation
-                    .backups
-                    .values()
-                    .filter(|it| !state.automation.is_fenced && is_due(it))
-                    .min_by_key(|it| it.last.as_ref().map(|it| it.started_ms))
-                    .cloned()
-            });
-            if let Some(status) = due.filter(|_| self.cluster.is_steward()) {
-                let run = self.run_backup(&status).await;
-                self.change_operations(
-                    AutomationChange::BackupRan(status.name, run),
-                    &Options::default(),
-                )
-                .await
-                .ok();
-                // A follower would otherwise find the run still due.
-                self.cluster.current().await.ok();
+            sleep(POLL_INTERVAL).await;
+            if let Err(error) = Box::pin(self.reconcile()).await {
+                tracing::warn!(
+                    error = error.message,
+                    "a backup run was interrupted; the steward continues it"
+                );
             }
         }
     }
 
-    /// One volume's failure does not stop the others.
-    async fn run_backup(
-        &self,
-        BackupStatus {
-            policy, requested, ..
-        }: &BackupStatus,
-    ) -> BackupRun {
-        let mut run = BackupRun {
-            started_ms: now_ms(),
-            handled: *requested,
-            ..BackupRun::default()
+    /// Performs or continues the run that is due, if any. Runs that were missed are made up once.
+    async fn reconcile(&self) -> Result<()> {
+        let due = |state: &_| plan::due(state, now_ms()).cloned();
+        if !self.cluster.is_steward()
+            || self.cluster.known().look(due).is_none()
+            || self.backend.is_fenced().await
+        {
+            return Ok(());
+        }
+        let Some(status) = self.cluster.current().await?.look(due) else {
+            return Ok(());
         };
-        if self.notice_fence().await.unwrap_or(false) {
-            return run;
-        }
-        let (subjects, snapshot) = self.cluster.known().look(|state| {
-            (
-                selected(state, policy),
-                snapshot_name(state, policy, run.started_ms),
-            )
-        });
-        let mut errors = Vec::new();
-        for subject in &subjects {
-            let (kind, name, taken) = match subject {
-                Subject::Vm(name) => ("VM", name, self.back_up_vm(name, policy, &snapshot).await),
-                Subject::Volume(name) => (
-                    "volume",
-                    name,
-                    self.back_up_volume(name, policy, &snapshot).await,
-                ),
-            };
-            match taken {
-                Ok(count) => run.snapshots += count,
-                Err(error) => errors.push(format!("{kind} `{name}`: {}", error.message)),
-            }
-        }
-        run.error = summarize(&errors);
+        let (policy, (run, is_recorded)) = (&status.policy, self.begin(&status).await?);
+        let (snapshots, mut errors) = self.take_all(policy, &run.snapshot).await?;
+        let mut copied_bytes = 0;
         if let Some(target) = &policy.copy_to {
-            match self.copy_store(target).await {
-                Ok(bytes) => run.copied_bytes = bytes,
-                Err(error) => _ = run.error.get_or_insert(error.message),
+            match self.copy(policy, target).await? {
+                Ok(bytes) => copied_bytes = bytes,
+                Err(error) => errors.push(error.message),
             }
         }
+        // If nothing was backed up, the run takes the place of no older backup.
+        let is_counted = snapshots > 0 || errors.is_empty() && policy.keep > 0;
+        errors.extend(self.prune_deleted(policy, is_counted).await?);
+        let result = BackupRun {
+            started_ms: run.started_ms,
+            handled: run.handled,
+            snapshots,
+            copied_bytes,
+            error: summarize(&errors),
+        };
+        self.finish(policy, is_recorded.then_some(run.id), result, is_counted)
+            .await
+    }
+
+    /// Also returns whether the run is recorded. During an upgrade it is not, because older nodes could not read the record.
+    async fn begin(&self, status: &BackupStatus) -> Result<(RecordedRun, bool)> {
+        let (policy, known, started_ms) = (&status.name, self.cluster.known(), now_ms());
+        let recorded = || known.look(|state| state.archive.runs.get(policy).cloned());
+        if let Some(run) = recorded() {
+            return Ok((run, true));
+        }
+        // Two runs can have the same time, for example after the clock was set back.
+        let snapshot = known.look(|state| {
+            backup_names(policy, started_ms).find(|it| !state.archive.has_backup(it))
+        });
+        let snapshot = snapshot.expect("the names do not end");
+        let begin = RunChange::Begin {
+            policy: policy.clone(),
+            snapshot: snapshot.clone(),
+            after: status.last.clone(),
+        };
+        match self.cluster.submit(None, ArchiveChange::Run(begin)).await {
+            Err(AskError::TooNew) => Ok((
+                RecordedRun {
+                    id: 0,
+                    snapshot,
+                    started_ms,
+                    handled: status.requested,
+                },
+                false,
+            )),
+            Err(error) => Err(error.into()),
+            Ok(_) => Ok((
+                recorded().ok_or_else(|| ApiError::conflict("its policy was deleted"))?,
+                true,
+            )),
+        }
+    }
+
+    /// Returns the number of snapshots and the failures. Each round finds the VM of each volume again, because that can change.
+    async fn take_all(&self, policy: &BackupPolicy, snapshot: &str) -> Result<(u64, Vec<String>)> {
+        let volumes = self
+            .cluster
+            .known()
+            .look(|state| plan::covered_volumes(state, policy));
         let copies_all =
             policy.copy_to.is_some() && (policy.selector.is_empty() || policy.keep == 0);
-        if subjects.is_empty() && !copies_all {
-            run.error.get_or_insert(
-                "the policy covers no volume; compare its selector with the VMs' labels".to_owned(),
-            );
+        if volumes.is_empty() && !copies_all {
+            let error = "the policy covers no volume; compare its selector with the VMs' labels";
+            return Ok((0, vec![error.to_owned()]));
         }
-        let ended = ArchiveChange::RunEnded {
-            policy: policy.name.clone(),
-            is_complete: run.error.is_none() && policy.keep > 0,
-            left_out: self.left_out(policy),
+        let (mut taken, mut failed) = (
+            BTreeMap::<Subject, u64>::new(),
+            BTreeMap::<Subject, (u32, String)>::new(),
+        );
+        let mut deadline = None;
+        loop {
+            let replica = self.cluster.current().await?;
+            let (revision, mut pending) = replica.look(|state| {
+                let subjects = volumes
+                    .iter()
+                    .filter_map(|it| Subject::of(state, policy, it));
+                (state.revision, BTreeSet::from_iter(subjects))
+            });
+            pending.retain(|it| !taken.contains_key(it));
+            failed.retain(|it, _| pending.contains(it));
+            pending.retain(|it| {
+                failed
+                    .get(it)
+                    .is_none_or(|(attempts, _)| *attempts < ATTEMPTS_MAX)
+            });
+            if pending.is_empty() {
+                let errors = failed
+                    .iter()
+                    .map(|(subject, (_, error))| format!("{subject}: {error}"));
+                return Ok((taken.values().sum(), errors.collect()));
+            }
+            let attempts = stream::iter(pending)
+                .map(|it| Box::pin(self.attempt(it, policy, snapshot, revision)));
+            let outcomes: Vec<_> = attempts.buffer_unordered(CONCURRENT_MAX).collect().await;
+            self.check_is_steward()?;
+            let is_patient =
+                Instant::now() < *deadline.get_or_insert(Instant::now() + CHANGE_WAIT_MAX);
+            let has_failed = outcomes.iter().any(|(_, outcome, _)| outcome.is_err());
+            for (subject, outcome, is_changing) in outcomes {
+                match outcome {
+                    Ok(count) => _ = taken.insert(subject, count),
+                    Err(error) => {
+                        let (attempts, last) = failed.entry(subject).or_default();
+                        *attempts += u32::from(!(is_changing && is_patient));
+                        *last = error.message;
+                    }
+                }
+            }
+            if has_failed {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Also returns whether something else has been changing the subject since the revision.
+    async fn attempt(
+        &self,
+        subject: Subject,
+        policy: &BackupPolicy,
+        snapshot: &str,
+        revision: u64,
+    ) -> (Subject, Result<u64>, bool) {
+        let outcome = match (self.check_is_steward(), &subject) {
+            (Err(error), _) => Err(error),
+            (Ok(()), Subject::Vm(name)) => self.back_up_vm(name, policy, snapshot).await,
+            (Ok(()), Subject::Volume(name)) => self.back_up_volume(name, policy, snapshot).await,
         };
-        if self.cluster.submit(None, ended).await.is_ok()
-            && let Err(error) = self.prune_deleted(policy).await
-        {
-            run.error.get_or_insert(format!(
-                "cannot prune the backups of deleted data: {}",
-                error.message
-            ));
+        let is_changing = outcome.is_err()
+            && self
+                .cluster
+                .known()
+                .look(|state| subject.is_changing(state, revision));
+        (subject, outcome, is_changing)
+    }
+
+    /// The outer error means that this node is no longer the steward. It stops its copy, because the next steward starts one.
+    async fn copy(&self, policy: &BackupPolicy, target: &str) -> Result<Result<u64>> {
+        let days = self
+            .cluster
+            .known()
+            .look(|state| state.archive.keep_deleted_days.get(&policy.name).copied());
+        let mut copy = Box::pin(self.backend.copy(target, days));
+        loop {
+            self.check_is_steward()?;
+            if let Ok(outcome) = tokio::time::timeout(POLL_INTERVAL, &mut copy).await {
+                return Ok(outcome);
+            }
         }
-        run
     }
 
-    /// The data that is not in the first store, and so not in its copy.
-    fn left_out(&self, policy: &BackupPolicy) -> Vec<String> {
-        self.cluster.known().look(|state| {
-            let volumes = state
-                .ceph
-                .volumes
-                .iter()
-                .filter(|it| !it.1.backing.class.is_glidefs());
-            let volumes = volumes.map(|(name, it)| format!("{} volume {name}", it.backing.class));
-            let buckets = state.ceph.buckets.keys().map(|it| format!("bucket {it}"));
-            let cache = self
-                .config
-                .nix
-                .cache
-                .iter()
-                .map(|_| "the Nix cache at `nix.cache`".to_owned());
-            let all = cache.chain(volumes).chain(buckets);
-            all.filter(|_| policy.copy_to.is_some())
-                .take(LEFT_OUT_MAX)
-                .collect()
-        })
+    async fn finish(
+        &self,
+        policy: &BackupPolicy,
+        id: Option<u64>,
+        result: BackupRun,
+        is_counted: bool,
+    ) -> Result<()> {
+        let left_out = match policy.copy_to {
+            Some(_) => self
+                .cluster
+                .known()
+                .look(|state| plan::left_out(state, self.backend.has_nix_cache())),
+            None => Vec::new(),
+        };
+        let policy = policy.name.clone();
+        let last = if let Some(id) = id {
+            ArchiveChange::Run(RunChange::Finish {
+                policy,
+                id,
+                result,
+                is_counted,
+                left_out,
+            })
+            .into()
+        } else {
+            let ended = ArchiveChange::RunEnded {
+                policy: policy.clone(),
+                is_complete: is_counted,
+                left_out,
+            };
+            self.cluster.submit(None, ended).await.ok();
+            Change::Automation(AutomationChange::BackupRan(policy, result))
+        };
+        Ok(self.cluster.submit(None, last).await.map(drop)?)
     }
 
-    async fn copy_store(&self, target: &str) -> Result<u64> {
-        self.back_up_state().await?;
-        let mut copy = Command::new(&self.config.glidefs.program);
-        copy.args([
-            "backup",
-            "--json",
-            "--include",
-            orchestrator_node::storage::nix::DIRECTORY,
-            "--config",
-        ])
-        .arg(self.config.data_dir.join("glidefs.toml"))
-        .args(["--", target]);
-        let report = program::run(&mut copy, "", COPY_WAIT_MAX)
-            .await
-            .map_err(ApiError::internal)?;
-        Ok(serde_json::from_str::<serde_json::Value>(&report).map_err(ApiError::internal)?["copied_bytes"].as_u64().unwrap_or(0))
+    fn check_is_steward(&self) -> Result<()> {
+        let deposed = || ApiError::unavailable("this node is no longer the steward");
+        self.cluster.is_steward().then_some(()).ok_or_else(deposed)
     }
 }
 
@@ -175,96 +297,4 @@ fn summarize(errors: &[String]) -> Option<String> {
         0 => first.clone(),
         count => format!("{first} (and {count} more failed)"),
     })
-}
-
-fn selected(state: &State, policy: &BackupPolicy) -> BTreeSet<Subject> {
-    let subject = |name: Name| match state.owner(&name) {
-        Some(vm)
-            if vm.wanted == Wanted::Deleted || !includes(&vm.spec.labels, &policy.selector) =>
-        {
-            None
-        }
-        // An older node can snapshot only one volume at a time.
-        Some(vm) if vm.made.contains(&name) && state.schema >= 10 => {
-            Some(Subject::Vm(vm.spec.name.clone()))
-        }
-        Some(vm) if !vm.made.contains(&name) && !state.volumes.contains_key(&name) => None,
-        Some(_) => Some(Subject::Volume(name)),
-        None => policy.selector.is_empty().then_some(Subject::Volume(name)),
-    };
-    let is_covered = |key: &Name| {
-        policy
-            .name
-            .qualifier()
-            .is_none_or(|it| it == state.namespace_of(orchestrator_state::Kind::Volume, key))
-    };
-    let volumes = state
-        .all_volumes()
-        .into_iter()
-        .filter(|it| policy.keep > 0 && is_covered(&it.name));
-    volumes.filter_map(|it| subject(it.name)).collect()
-}
-
-/// Two runs can have the same time, for example after the clock was set back.
-fn snapshot_name(state: &State, policy: &BackupPolicy, at_ms: u64) -> String {
-    let times = ((at_ms / 1000).cast_signed()..)
-        .map(|it| jiff::Timestamp::from_second(it).unwrap_or_default());
-    let mut names =
-        times.map(|it| backup_snapshot(&policy.name, &it.strftime("%Y%m%d-%H%M%S").to_string()));
-    names
-        .find(|it| !state.archive.has_backup(it))
-        .expect("the times do not end")
-}
-
-/// What is wrong with a policy: its last run failed, or two of its times have passed without a success.
-pub(crate) fn problem(status: &BackupStatus, now_ms: u64) -> Option<String> {
-    let name = &status.name;
-    if let Some(error) = status.last.as_ref().and_then(|it| it.error.as_ref()) {
-        return Some(format!("`{name}` failed: {error}"));
-    }
-    let first_ms = next_ms(
-        &status.policy,
-        status.last_success_ms.unwrap_or(0).max(status.created_ms),
-    )
-    .ok()?;
-    (next_ms(&status.policy, first_ms).ok()? + OVERDUE_MS < now_ms)
-        .then(|| format!("`{name}` has no recent success"))
-}
-
-fn is_due(status: &BackupStatus) -> bool {
-    let (since_ms, handled) = status
-        .last
-        .as_ref()
-        .map_or((status.created_ms, 0), |it| (it.started_ms, it.handled));
-    status.requested > handled || next_ms(&status.policy, since_ms).is_ok_and(|it| it <= now_ms())
-}
-
-pub(crate) fn next_ms(policy: &BackupPolicy, after_ms: u64) -> Result<u64, String> {
-    cron::next_ms(
-        &CronTrigger {
-            schedule: policy.schedule.clone(),
-            time_zone: None,
-        },
-        after_ms,
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn a_policy_is_overdue_after_two_times_without_a_success() {
-        const HOUR_MS: u64 = 3_600_000;
-        let policy = json!({"name": "hourly", "schedule": "0 * * * *", "keep": 1});
-        let status = json!({"name": "hourly", "policy": policy, "created_ms": 0, "requested": 0, "last_success_ms": 5 * HOUR_MS});
-        let status: BackupStatus = serde_json::from_value(status).unwrap();
-        assert_eq!(problem(&status, 7 * HOUR_MS), None);
-        assert_eq!(
-            problem(&status, 8 * HOUR_MS).unwrap(),
-            "`hourly` has no recent success"
-        );
-    }
 }

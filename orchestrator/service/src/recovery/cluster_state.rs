@@ -4,13 +4,14 @@
 //! reader never sees half a write. A restore creates `cluster.ID.fenced`, which stops the old cluster.
 //! Before that it creates `cluster.ID.ping`, which a live cluster purges.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blixard_api::model::{DiskSpec, Generation, Name, NodeId};
 use blixard_api::operations::{Restored, state_volume};
 use blixard_api::recovery::{ClusterRestored, RestoreCluster};
 use blixard_api::requests::Options;
+use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
@@ -28,6 +29,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 const SNAPSHOTS_KEPT: usize = 3;
+/// Volumes whose snapshots a restore lists at once.
+const LISTS_MAX: usize = 32;
 const VOLUME_GB: f64 = 4.0;
 const SECTOR_BYTES: u64 = 512;
 const FENCED: &str = ".fenced";
@@ -271,6 +274,7 @@ impl Node {
             left_out = self.fork_for_drill(&mut state, has_ceph).await?;
         } else {
             self.drop_stale_memory(&mut state).await;
+            self.drop_missing_backups(&mut state).await;
             self.create_state_volume(&state_volume(&cluster, FENCED))
                 .await?;
         }
@@ -388,6 +392,30 @@ impl Node {
                 .is_none_or(|it| it > state.newest_generation())
             {
                 state.vms.entry(name).and_modify(|vm| vm.memory = None);
+            }
+        }
+    }
+
+    /// The state was saved before or after the volumes were, so it may list backups whose snapshots this store lacks.
+    async fn drop_missing_backups(&self, state: &mut State) {
+        let list = async |(export, needed): (Name, BTreeSet<String>)| {
+            (self.disks.snapshots(&export).await, export, needed)
+        };
+        let lists = stream::iter(state.archive.backup_snapshots())
+            .map(list)
+            .buffer_unordered(LISTS_MAX);
+        for (listed, export, needed) in lists.collect::<Vec<_>>().await {
+            let present = match listed {
+                Ok(all) => all,
+                Err(error) if error.is_absent() => Vec::new(),
+                // A backup stays listed unless it is certainly gone.
+                Err(_) => continue,
+            };
+            for snapshot in needed
+                .iter()
+                .filter(|name| present.iter().all(|it| it.name != **name))
+            {
+                state.forget_backups(Some(snapshot), &export);
             }
         }
     }

@@ -51,6 +51,15 @@ impl Node {
             return Ok(restored);
         }
         let snapshot = self.read(|state| find(state, caller, id)).await??;
+        let from_copy = how.from_copy.take();
+        if from_copy.is_some() {
+            caller.require_admin("restore from a second store")?;
+            if snapshot.is_none() {
+                return Err(ApiError::invalid(
+                    "only a backup can be restored from a second store",
+                ));
+            }
+        }
         how.name = self
             .cluster
             .known()
@@ -68,11 +77,20 @@ impl Node {
             .cluster
             .known()
             .look(|state| state.forks_for(&plan, snapshot.as_deref()));
-        let (volumes, snapshots) = self.sources_of(&forks).await?;
+        let name = vm.or(plan.disks.first().map(|it| &it.0));
+        let name = name.ok_or(ResourceError::NoRecoveryPoint(id))?.clone();
+        let mut volumes = Vec::from_iter(
+            forks
+                .iter()
+                .map(|(disk, backing)| ForkedVolume::new(disk, backing.clone())),
+        );
+        let mut downloads = self.operations.recorder(&self.cluster);
+        if let Some(policy) = &from_copy {
+            Box::pin(self.download_sources(&mut downloads, policy, &name, &mut volumes)).await?;
+        }
+        let snapshots = self.snapshot_live_sources(&mut volumes).await?;
         let mut recorder = self.operations.recorder(&self.cluster);
         let outcome: Result<Done> = async {
-            let name = vm.or(plan.disks.first().map(|it| &it.0));
-            let name = name.ok_or(ResourceError::NoRecoveryPoint(id))?.clone();
             recorder
                 .begin(OperationKind::Fork {
                     name,
@@ -102,6 +120,7 @@ impl Node {
         if outcome.is_err() {
             recorder.undo().await;
         }
+        downloads.undo().await;
         for (volume, name, mut recorder) in snapshots {
             if self
                 .volume_snapshots(&volume, &SnapshotAction::Delete(name), &Options::default())
@@ -116,13 +135,12 @@ impl Node {
 
     /// A volume in use is forked through a temporary snapshot, for which its node syncs the guest. Dropping a recorder deletes
     /// its snapshot.
-    async fn sources_of(
+    async fn snapshot_live_sources(
         &self,
-        forks: &[(DiskSpec, Backing)],
-    ) -> Result<(Vec<ForkedVolume>, Vec<(Name, String, Recorder)>)> {
-        let (mut volumes, mut recorders) = (Vec::new(), Vec::new());
-        for (disk, backing) in forks {
-            let mut volume = ForkedVolume::new(disk, backing.clone());
+        volumes: &mut [ForkedVolume],
+    ) -> Result<Vec<(Name, String, Recorder)>> {
+        let mut recorders = Vec::new();
+        for volume in volumes {
             let user = |source: Name| {
                 self.cluster.known().look(|state| {
                     Some((
@@ -155,9 +173,8 @@ impl Node {
                 .await?;
                 recorders.push((source, name, recorder));
             }
-            volumes.push(volume);
         }
-        Ok((volumes, recorders))
+        Ok(recorders)
     }
 
     /// The last fork is the memory image, which fits the others as they are now.

@@ -89,6 +89,9 @@ impl Node {
             report.check("operations", aborted.is_empty(), Severity::Warning, format!("still cleaning up after {aborted}; check the store, and see blixardd's log"));
             check_hardware(state, &mut report);
         });
+        let damaged = self.scrub_status().await.unwrap_or_default().damaged;
+        let named = Vec::from_iter(damaged.keys().take(NAMED_MAX).map(String::as_str)).join(", ");
+        report.check("scrub", damaged.is_empty(), Severity::Failed, format!("{} volumes or snapshots in the store are damaged: {named}; see docs/runbooks/volume-vanished.md", damaged.len()));
         let findings = self.certificate_findings();
         let problems = findings
             .iter()

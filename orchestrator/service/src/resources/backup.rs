@@ -23,6 +23,7 @@ impl Rules for kinds::Backup {
         Vec::from_iter(state.automation.backups.get(key).map(|it| {
             let mut status = PolicyStatus::from(it.clone());
             status.left_out = state.archive.left_out.get(key).cloned().unwrap_or_default();
+            status.keep_deleted_days = state.archive.keep_deleted_days.get(key).copied();
             status
         }))
     }

@@ -81,7 +81,7 @@ impl State {
     }
 
     /// The inverse of [`Self::export`]. It scans, so it is for rare operations.
-    pub(crate) fn disk_with(&self, export: &Name) -> Name {
+    pub fn disk_with(&self, export: &Name) -> Name {
         let archived = self.archive.held.iter().find_map(|(id, it)| {
             let index = it.saved.disks.iter().position(|it| *it.export == *export)?;
             Some(archived_disk(*id, index))

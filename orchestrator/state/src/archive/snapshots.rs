@@ -109,7 +109,11 @@ impl Saved {
         self.at_ms
     }
 
-    fn has_export(&self, export: &Name) -> bool {
+    pub fn set_time(&mut self, at_ms: u64) {
+        self.at_ms = at_ms;
+    }
+
+    pub(super) fn has_export(&self, export: &Name) -> bool {
         self.disks.iter().any(|it| *it.export == *export)
     }
 

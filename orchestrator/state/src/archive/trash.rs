@@ -308,7 +308,7 @@ impl State {
         held.ok_or(ResourceError::Outdated)?.retention = Retention::Backups;
         if !has_backups && let Some(held) = self.archive.held.remove(&id) {
             for disk in &held.saved.disks {
-                self.archive.forget_backups(None, &disk.export);
+                self.forget_backups(None, &disk.export);
                 self.free_export(&disk.export);
             }
         }

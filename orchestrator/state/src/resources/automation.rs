@@ -13,6 +13,8 @@ use crate::{Kind, ResourceError, State};
 
 /// The limit on GitOps sources, and separately on backup policies.
 const ENTRIES_MAX: usize = 100;
+/// How long the second store of a new policy keeps deleted data.
+const KEEP_DELETED_DAYS: u16 = 7;
 /// More placements than the old cluster can have made since its backup, so the new cluster's always win.
 const GENERATION_LEAD: u64 = 1 << 27;
 
@@ -77,6 +79,13 @@ impl State {
     fn put_backup(&mut self, policy: BackupPolicy, now_ms: u64) {
         let backups = &mut self.automation.backups;
         let earlier = backups.get(&policy.name).filter(|_| self.schema >= 12);
+        if self.schema >= 13
+            && policy.copy_to.is_some()
+            && earlier.is_none_or(|it| it.policy.copy_to.is_none())
+        {
+            let days = self.archive.keep_deleted_days.entry(policy.name.clone());
+            days.or_insert(KEEP_DELETED_DAYS);
+        }
         let status = BackupStatus {
             name: policy.name.clone(),
             last_success_ms: earlier.and_then(|it| it.last_success_ms),
@@ -88,7 +97,7 @@ impl State {
         backups.insert(status.name.clone(), status);
     }
 
-    fn record_backup_run(
+    pub(crate) fn record_backup_run(
         &mut self,
         name: Name,
         mut run: BackupRun,
@@ -159,6 +168,8 @@ impl State {
             }
             AutomationChange::Delete(kind, name) => {
                 self.archive.left_out.remove(&name);
+                self.archive.runs.remove(&name);
+                self.archive.keep_deleted_days.remove(&name);
                 drop(backups.remove(&name).ok_or(missing(kind, name))?);
             }
             AutomationChange::Identify(id) => _ = automation.cluster_id.get_or_insert(id),
@@ -211,6 +222,7 @@ impl State {
             vm.handle(VmEvent::Restored, self.schema);
         }
         // The state was copied during a backup. Repeating that run now would prune a snapshot from before the disaster.
+        self.archive.runs.clear();
         for it in self.automation.backups.values_mut() {
             (it.created_ms, it.requested, it.last) = (now_ms, 0, None);
         }

@@ -1,6 +1,7 @@
 //! Failover policies, the trash, backups and wrong clocks in the state machine.
 
 mod applications;
+mod backups;
 mod rollbacks;
 mod upgrades;
 

@@ -12,8 +12,8 @@ use crate::{
     ArchiveChange, AutomationChange, CephChange, CertificateChange, Change, CheckpointChange,
     Define, DeploymentChange, FailoverChange, Found, FunctionChange, GrantChange, GuestReport,
     HealthChange, ImageChange, KeyChange, LiveChange, Moving, NetworkChange, NodeChange,
-    OperationChange, OwnerChange, RolloutStep, RouteChange, SandboxChange, SnapshotChange,
-    TenancyChange, UsageChange, VmChange, VolumeChange,
+    OperationChange, OwnerChange, RolloutStep, RouteChange, RunChange, SandboxChange,
+    SnapshotChange, TenancyChange, UsageChange, VmChange, VolumeChange,
 };
 
 /// No cluster has this schema.
@@ -57,6 +57,11 @@ impl Change {
             Self::Tenancy(change) => of_tenancy(change),
             Self::Automation(change) => of_automation(change),
             Self::Deployment(change) => of_deployment(change),
+            Self::Operation(OperationChange::Begin {
+                kind: crate::OperationKind::Download { .. },
+                ..
+            }) => 13,
+            Self::Health(HealthChange::Configure(it)) if it.scrub_s.is_some() => 13,
             Self::Operation(
                 OperationChange::Begin { .. }
                 | OperationChange::Finish { .. }
@@ -365,6 +370,8 @@ fn of_archive(change: &ArchiveChange) -> u32 {
         | ArchiveChange::RunEnded { .. }
         | ArchiveChange::Salvaged { .. }
         | ArchiveChange::SalvageDropped(_) => 10,
+        ArchiveChange::Run(RunChange::Begin { .. } | RunChange::Finish { .. })
+        | ArchiveChange::KeepDeleted { .. } => 13,
     }
 }
 

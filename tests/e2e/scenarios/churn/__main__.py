@@ -3,7 +3,7 @@
 Clients send random commands, with or without faults. The round then fails unless:
 
 - Every VM settles in its wanted state (settling.py).
-- Every listed recovery point restores (recovery.py).
+- Every listed recovery point restores, and a backup also from the copy (recovery.py).
 - Deleting everything leaves nothing (leftovers.py).
 - Every listing agreed with the acknowledged changes (model.py).
 - No guest lost data, saw torn disks, ran twice or got the wrong copy (guests.py).
@@ -62,7 +62,7 @@ def main():
 def churn(seed, kind, seconds):
     require("image import counter counter.raw")
     require("network create lan")
-    require("backup create all --keep 2 --schedule @yearly")
+    require(f"backup create all --keep 2 --schedule @yearly --copy-to {recovery.COPY}")
     actors = [Client(f"{seed}/{number}") for number in range(CLIENTS)]
     if kind == "faults":
         actors.append(Faults(seed))

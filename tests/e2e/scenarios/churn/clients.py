@@ -263,8 +263,7 @@ class Client:
                 history.report(f"`{words}` succeeded, but the item is still there")
 
     def back_up(self):
-        may_fail = any(has_unused_disk(it["name"]) for it in self.vms)
-        if not self.send("backup", "backup run all", ["*"], may_fail=may_fail):
+        if not self.send("backup", "backup run all", ["*"]):
             return
         backups = cluster.query("backup show")
         saved = {it["name"] for it in backups if it["at_ms"] / 1000 > self.planned}

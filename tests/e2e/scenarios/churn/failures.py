@@ -26,14 +26,12 @@ def judge(command):
         return None
     if command.exit_code == REFUSED and command.may_fail:
         return None
-    if command.exit_code == REFUSED and command.known_fault:
-        return history.report(str(command), known=command.known_fault)
     rivals = [it for it in history.commands if are_rivals(command, it)]
     if command.exit_code == UNREACHABLE or not rivals:
         return history.report(f"a command failed without a cause: {command}")
     text = f"{command}, beside {', '.join(f'`{it.words}`' for it in rivals[:3])}"
     if command.kind == "backup":
-        history.report(text, known="disturbed-backup")
+        history.report(text)
     elif all(it.kind in COMPATIBLE and not it.may_boot for it in [command, *rivals]):
         history.report(text, known="needless-refusal")
     return None

@@ -64,7 +64,7 @@ def check_jumps(vm):
     for line in progress(vm):
         if not continues(previous, line) and (problem := judge(vm, previous, line)):
             text = f"{vm}: {problem}: {previous or 'nothing'}, then {line}"
-            history.report(text, None if previous else commands_on(vm)[0].known_fault)
+            history.report(text)
         previous = line
 
 

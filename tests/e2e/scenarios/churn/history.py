@@ -57,8 +57,6 @@ class Command(Event):
     effects: dict = field(default_factory=dict)
     # What it copies into its first subject.
     origin: Origin | None = None
-    # The known fault that can make it fail, or give it the wrong data.
-    known_fault: str | None = None
     may_boot: bool = False
     # The manual says that Blixard refuses it in the state that the client saw.
     may_fail: bool = False

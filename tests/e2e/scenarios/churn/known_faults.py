@@ -8,10 +8,6 @@ KNOWN_FAULTS = {
     "lost-update": "of two concurrent changes to a VM's definition, one can vanish",
     "needless-refusal": "a command can fail beside one that does not conflict with it",
     "fork-snapshot": "a disturbed fork leaves its temporary snapshot on the source",
-    "disturbed-backup": "a backup run fails if a VM or volume changes meanwhile",
-    "interrupted-backup": "a backup whose run met a fault is listed but may not restore",
-    "split-backup": "a backup can stay listed after some of its disks have expired",
-    "unsaved-disk": "a backup that lacks a newly attached disk needs the live volume",
     "interrupted-copy": "an interrupted `volume create --from` keeps its source's objects",
     "killed-pager": "a killed pager's directory stays until its node starts another",
 }

@@ -3,6 +3,7 @@
 guests.py checks the data of a restored VM, as it does for every other copy.
 """
 
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -13,6 +14,7 @@ from .history import Command, Origin, commands_on, during
 from .model import UNKNOWN
 
 CONCURRENT_RESTORES = 3
+COPY = os.environ["STORE_URL"] + "-copy"
 
 
 @dataclass
@@ -24,7 +26,6 @@ class Point:
     is_vm: bool = True
     # Whether a restore brings back every disk that the VM had.
     has_all_disks: bool = False
-    known_fault: str | None = None
 
     def restore(self, kind):
         """Returns the command, whose first subject is the new VM or volume."""
@@ -37,7 +38,7 @@ class Point:
         volumes = ["*data-*"] if self.is_vm and " restore " in self.words else []
         subjects = (new, self.subject, *volumes)
         words = self.words.format(new=new)
-        return Command(kind, words, subjects, effects, self.origin, self.known_fault)
+        return Command(kind, words, subjects, effects, self.origin)
 
 
 def snapshot_origin(snapshot):
@@ -75,11 +76,11 @@ def whole_backups():
     whole = []
     for item in restorable("backup show"):
         name = item["name"]
-        if not item["is_vm"] or has_all_disks(item) or had_unused_disk(item):
+        if not item["is_vm"] or has_all_disks(item):
             whole.append(item)
         else:
             text = f"backup {item['id']} of {name} has only {item['disks']}"
-            history.report(text, known="split-backup")
+            history.report(text)
     return whole
 
 
@@ -87,15 +88,6 @@ def has_all_disks(item):
     origin, count = backup_origin(item), len(item["disks"]) - item["has_memory"]
     key = f"vm/{origin.name}/disk-count"
     return model.allows(key, count, origin.began, origin.ended)
-
-
-def had_unused_disk(item):
-    """A volume that was attached to a stopped VM is backed up apart until the VM runs."""
-    origin = backup_origin(item)
-    writes = [it for it in guests.progress(origin.name) if it.before < origin.began]
-    last_ran = writes[-1].after if writes else 0
-    commands = during(commands_on(origin.name), last_ran, origin.ended)
-    return any(it.kind == "attach" for it in commands)
 
 
 def backup_origin(item):
@@ -110,11 +102,6 @@ def backup_point(item):
     origin = backup_origin(item)
     point = catalog_point("backup", item, origin)
     point.has_all_disks = item["is_vm"] and has_all_disks(item)
-    runs = [it for it in history.commands if it.began == origin.began]
-    if during(history.faults, origin.began, max(origin.ended, runs[0].ended)):
-        point.known_fault = "interrupted-backup"
-    elif item["is_vm"] and had_unused_disk(item):
-        point.known_fault = "unsaved-disk"
     return point
 
 
@@ -148,7 +135,9 @@ def restore_everything():
     history.log("restoring every recovery point")
     vms = [it["name"] for it in model.list_vms() if it["wanted"] != "deleted"]
     points = [it for vm in vms for it in snapshot_points(vm)] + volume_points()
-    points += [backup_point(it) for it in whole_backups()]
+    backups = [backup_point(it) for it in settled_backups()]
+    points += backups
+    points += [replace(it, words=f"{it.words} --from-copy all") for it in backups]
     points += [salvage_point(it) for it in restorable("salvage list")]
     with ThreadPoolExecutor(CONCURRENT_RESTORES) as pool:
         list(pool.map(check, points))
@@ -158,6 +147,15 @@ def restore_everything():
     for item in trash:
         if item["id"] in [it["id"] for it in restorable("trash list")]:
             check(trash_point(item))
+
+
+def settled_backups():
+    """Copies them first, because a fault may have interrupted the last copy."""
+    cluster.require(f"backup create copy --keep 0 --schedule @yearly --copy-to {COPY}")
+    # The steward runs one policy at a time, so this also waits for an interrupted run.
+    cluster.require("backup run copy")
+    cluster.require("backup delete copy")
+    return whole_backups()
 
 
 def check_deletions(trash):
@@ -212,7 +210,7 @@ def check(point):
     else:
         problem = vm_problem(new, point) if point.is_vm else volume_problem(new, point)
     if problem:
-        history.report(f"`{command.words}`: {problem}", known=point.known_fault)
+        history.report(f"`{command.words}`: {problem}")
     # leftovers.py deals with a VM or volume that this fails to delete.
     delete(new, "vm" if point.is_vm else "volume")
 

@@ -406,6 +406,13 @@ fn postgres_with_a_wal_disk_survives_ten_node_losses() -> Result<()> {
     run("postgres-failover", &["wal"])
 }
 
+#[tier(full, recovery)]
+#[requires(cluster, "pg_ctlcluster", "umoci", "skopeo")]
+#[test]
+fn postgres_under_pgbench_is_restored_from_the_copy_after_its_store_is_lost() -> Result<()> {
+    run("postgres-failover", &["backup"])
+}
+
 #[tier(standard)]
 #[requires(cluster)]
 #[test]

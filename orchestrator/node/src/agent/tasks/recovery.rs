@@ -111,6 +111,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                         OperationKind::Fork { .. }
                             | OperationKind::Spare { .. }
                             | OperationKind::Import { .. }
+                            | OperationKind::Download { .. }
                     )) =>
             {
                 self.undo(id, kind).await
@@ -188,6 +189,15 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             }
             (OperationKind::Import { id }, _) => {
                 images::purge(&self.cluster, &self.disks, id).await
+            }
+            (OperationKind::Download { volumes, .. }, _) => {
+                for volume in volumes {
+                    match self.disks.discard_fork(volume).await {
+                        Err(error) if error.is_absent() => {}
+                        purged => purged?,
+                    }
+                }
+                Ok(())
             }
             (
                 OperationKind::Snapshot { name, volumes, .. }

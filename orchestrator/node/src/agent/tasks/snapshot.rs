@@ -92,7 +92,6 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Ok(recorder.finish(None, results).await?)
     }
 
-    /// After a crash, the next attempt of the backup deletes the incomplete snapshot, or its retention does.
     pub(super) async fn snapshot_disks(
         &self,
         vm: &Vm,
@@ -336,7 +335,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     }
 
     /// The VM may have moved while the task was queued.
-    fn check_local(&self, vm: &Vm) -> Result<(), StepError> {
+    pub(super) fn check_local(&self, vm: &Vm) -> Result<(), StepError> {
         match vm.placement.is_some_and(|it| it.node != self.cluster.me) {
             true => Err(changing(&vm.spec.name)),
             false => Ok(()),

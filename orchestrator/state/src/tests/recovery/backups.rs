@@ -1,0 +1,143 @@
+//! The catalog of backups and the record of a run.
+
+use serde_json::{Value, json};
+
+use super::{Log, name};
+use crate::{SCHEMA, State};
+
+const DAYS: [&str; 3] = [
+    "backup.all.20270101-030000",
+    "backup.all.20270102-030000",
+    "backup.all.20270103-030000",
+];
+
+/// The VM `old` has the disks `old` and `data`, and `all` is a policy with a second store.
+fn cluster(schema: u32) -> Log {
+    let mut log = Log {
+        state: State::default(),
+        at_ms: 1000,
+    };
+    log.apply(json!({"join": {"node": 1, "name": "n1", "resources": {"cpus": 64, "memory_mb": 65536}, "schema": schema}}));
+    log.apply(json!({"define": {"vm": {"name": "old", "disks": [{"name": "old"}, {"name": "data"}]}, "how": "create"}}));
+    log.apply(policy("/second"));
+    log
+}
+
+fn policy(copy_to: &str) -> Value {
+    json!({"operations": {"put_backup": {"name": "all", "schedule": "@daily", "keep": 1, "copy_to": copy_to}}})
+}
+
+fn backed_up(log: &Log, snapshot: &str) -> Value {
+    let saved = log.state.save_vm(
+        &log.state.vms[&name("old")],
+        &[name("old"), name("data")],
+        0,
+    );
+    json!({"archive": {"backed_up": {"snapshot": snapshot, "saved": saved}}})
+}
+
+fn forget(log: &mut Log, export: &str) {
+    log.apply(json!({"archive": {"forget_backup": {"snapshot": DAYS[0], "export": export}}}));
+}
+
+fn listed(log: &Log) -> Vec<usize> {
+    log.state
+        .recovery_points()
+        .iter()
+        .map(|it| it.disks.len())
+        .collect()
+}
+
+#[test]
+fn a_backup_leaves_the_catalog_whole_with_any_of_its_disks() {
+    for (schema, export, left) in [
+        (SCHEMA, "old", vec![]),
+        (SCHEMA, "data", vec![]),
+        (12, "data", vec![1]),
+    ] {
+        let mut log = cluster(schema);
+        log.apply(backed_up(&log, DAYS[0]));
+        assert_eq!(listed(&log), [2]);
+        forget(&mut log, export);
+        assert_eq!(listed(&log), left);
+    }
+}
+
+#[test]
+fn a_backup_pins_its_other_disks_until_its_first_one_expires() {
+    let mut log = cluster(SCHEMA);
+    log.apply(backed_up(&log, DAYS[0]));
+    let all = [
+        "backup.all.mine",
+        "backup.other.20260101-000000",
+        DAYS[0],
+        DAYS[2],
+        DAYS[1],
+    ];
+    let expired = |log: &Log, disk| {
+        log.state
+            .expired_snapshots(&name(disk), all.map(str::to_owned).into(), &name("all"), 1)
+    };
+    assert_eq!(expired(&log, "old"), [DAYS[0], DAYS[2]]);
+    assert_eq!(expired(&log, "data"), [DAYS[2]]);
+    forget(&mut log, "old");
+    assert_eq!(expired(&log, "data"), [DAYS[0], DAYS[2]]);
+}
+
+#[test]
+fn a_backup_is_listed_once_and_only_while_its_vm_has_its_disks() {
+    let mut log = cluster(SCHEMA);
+    let (first, second) = (backed_up(&log, DAYS[0]), backed_up(&log, DAYS[1]));
+    log.apply(first.clone());
+    log.attempt(first).unwrap_err();
+    log.apply(
+        json!({"define": {"vm": {"name": "old", "disks": [{"name": "old"}]}, "how": "change"}}),
+    );
+    log.attempt(second).unwrap_err();
+    assert_eq!(listed(&log), [2]);
+}
+
+#[test]
+fn a_policy_has_one_run_at_a_time_which_finishes_once() {
+    let mut log = cluster(SCHEMA);
+    let begin = json!({"archive": {"run": {"begin": {"policy": "all", "snapshot": DAYS[0], "after": null}}}});
+    log.apply(begin.clone());
+    let id = log.state.revision;
+    log.attempt(begin.clone()).unwrap_err();
+
+    log.apply(backed_up(&log, DAYS[1]));
+    assert_eq!(
+        log.state
+            .backed_up_disks(&name("old"), &name("all"), DAYS[0]),
+        Some(2)
+    );
+
+    let result =
+        json!({"started_ms": 1000, "handled": 0, "snapshots": 2, "copied_bytes": 0, "error": null});
+    let finish = json!({"archive": {"run": {"finish": {"policy": "all", "id": id, "result": result, "is_counted": true, "left_out": []}}}});
+    log.apply(finish.clone());
+    log.attempt(finish).unwrap_err();
+    // A former steward has not seen that result.
+    log.attempt(begin).unwrap_err();
+}
+
+#[test]
+fn only_a_new_second_store_keeps_deleted_data_by_default() {
+    let days = |log: &Log| {
+        log.state
+            .archive
+            .keep_deleted_days
+            .get(&name("all"))
+            .copied()
+    };
+    let mut log = cluster(12);
+    log.apply(json!({"join": {"node": 1, "name": "n1", "resources": {"cpus": 64, "memory_mb": 65536}, "schema": SCHEMA}}));
+    log.apply(policy("/second"));
+    assert_eq!((log.state.schema, days(&log)), (SCHEMA, None));
+
+    let mut log = cluster(SCHEMA);
+    assert_eq!(days(&log), Some(7));
+    log.apply(json!({"archive": {"keep_deleted": {"policy": "all", "days": 0}}}));
+    log.apply(policy("/third"));
+    assert_eq!(days(&log), Some(0));
+}
