@@ -261,9 +261,10 @@ impl<W: World> Registry<W> {
                     return Ok(first.expect("what was asked for is among them"));
                 }
                 Opening::Needs(names, seen) => {
+                    let before = self.get(name);
                     let is_current = self.widen(door, &names).await;
                     if options.purpose == Purpose::Prepare
-                        && let Some(export) = self.prepared_since(name, &seen.seen)
+                        && let Some(export) = self.prepared_since(name, &seen.seen, before)
                     {
                         return Ok(export);
                     }
@@ -274,17 +275,20 @@ impl<W: World> Registry<W> {
         Err(regrouped(name))
     }
 
-    /// The export, if it is prepared at this root or a later one. Preparing each member of a group then opens it once.
-    fn prepared_since(&self, name: &str, seen: &Seen) -> Option<Rc<Export<W>>> {
+    /// The export, if it is prepared at this root or has replaced `before`. Concurrent prepares of a group's members then
+    /// share one open, however often the owner publishes.
+    fn prepared_since(
+        &self,
+        name: &str,
+        seen: &Seen,
+        before: Option<Rc<Export<W>>>,
+    ) -> Option<Rc<Export<W>>> {
         let export = self.get(name).filter(|it| it.role() == Role::Prepared)?;
-        let (Seen::Root(seen), ours) = (seen, export.root()?) else {
-            return None;
-        };
-        let is_later =
-            (ours.volume, ours.epoch) == (seen.volume, seen.epoch) && ours.cut > seen.cut;
+        let is_new = before.is_none_or(|it| !Rc::ptr_eq(&it, &export));
+        let is_same = matches!(seen, Seen::Root(seen) if export.root().as_ref() == Some(seen));
         // Restarts the time for which it stays open without clients.
         export.orders.news.notify_waiters();
-        (ours == *seen || is_later).then_some(export)
+        (is_new || is_same).then_some(export)
     }
 
     /// One attempt to open. The requested export comes first in the result.

@@ -72,6 +72,40 @@ fn a_pause_takes_two_round_trips_when_idle_and_four_when_writing() {
     }
 }
 
+/// The round trips that preparing all disks at once takes, while their owner keeps publishing.
+async fn prepare_all(sim: Sim, count: usize) -> u64 {
+    let (source, target) = (start(&sim, "a", 256).await, start(&sim, "b", 256).await);
+    let names = disks(&source, count).await;
+    let device = source.connect(&names[0]).await;
+    target.prepare(&names[0]).await.unwrap();
+    let (started, is_done) = (sim.now(), std::cell::Cell::new(false));
+    let writer = async {
+        for stamp in (2..500).take_while(|_| !is_done.get()) {
+            write(&device, 0..1, stamp).await;
+            source.ask(&names[0], Request::DrainOnly).await.unwrap();
+        }
+    };
+    let prepares = async {
+        let all = names.iter().map(|name| target.prepare(name));
+        futures_util::future::try_join_all(all).await.unwrap();
+        is_done.set(true);
+        (sim.now() - started).as_secs() / ROUND_TRIP.as_secs()
+    };
+    futures_util::join!(writer, prepares).1
+}
+
+#[test]
+fn the_disks_of_a_writing_vm_are_prepared_together() {
+    let mut config = SimConfig::default();
+    config.delays.store = Spread::micros(500_000, 500_000);
+    let runs = (0..6).map(|seed| {
+        let run = Sim::simulate(seed, config.clone(), |sim| prepare_all(sim, 16));
+        run.unwrap_or_else(|stuck| panic!("{stuck}")).0
+    });
+    let round_trips = runs.min().unwrap();
+    assert!(round_trips < 16, "{round_trips} round trips for 16 disks");
+}
+
 /// The promote takes the volume while its map loads.
 #[test]
 fn a_promote_whose_map_is_unreadable_serves_nothing_and_can_be_repeated() {
