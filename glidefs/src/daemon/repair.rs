@@ -89,7 +89,7 @@ fn print(RepairArguments { volume, target, .. }: &RepairArguments, report: &Repo
         }
         return output::line(match report.damaged.is_empty() {
             true => format!("{volume}: no damage{}", if is_healed { " remains" } else { "" }),
-            false => "Heal the rest with --from COPY, or add a name to copy what survives to a new volume".to_owned(),
+            false => "If another backup copy has the rest, name it with --from. Otherwise add a name, to copy what survives to a new volume".to_owned(),
         });
     };
     let losses = losses(copy);

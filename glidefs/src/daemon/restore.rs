@@ -18,12 +18,16 @@ pub(crate) struct RestoreArguments {
     #[arg(long, value_name = "COPY")]
     pub(crate) from: String,
     /// The volume or VOLUME@SNAPSHOT in the copy
-    volume: String,
+    #[arg(required_unless_present = "list")]
+    volume: Option<String>,
     /// Name of the new volume; defaults to the name in the copy
     target: Option<String>,
     /// Restore the newest state up to this time in UTC, such as 2027-01-02 or "2027-01-02 03:00"
     #[arg(long, value_name = "TIME", value_parser = time)]
     at: Option<UnixTime>,
+    /// Restore nothing, and list the copy's volumes whose names start with VOLUME
+    #[arg(long, conflicts_with_all = ["target", "at"])]
+    list: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -58,6 +62,10 @@ pub(crate) fn restore(
     let RestoreArguments {
         volume, at, json, ..
     } = arguments;
+    let volume = volume.unwrap_or_default();
+    if arguments.list {
+        return list(config, copy, volume, json);
+    }
     let name = volume.split_once('@').map_or(&*volume, |it| it.0);
     let target = arguments.target.unwrap_or_else(|| name.to_owned());
     let (state, name) = (volume.clone(), target.clone());
@@ -89,6 +97,26 @@ pub(crate) fn restore(
             bytes_text(report.copied_bytes),
             report.last_published_at
         )),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(
+    config: &FullConfig,
+    copy: &FullConfig,
+    prefix: String,
+    json: bool,
+) -> Result<ExitCode, Failure> {
+    let volumes = with_buckets(config, Some(copy), "list the copy", async move |_, copy| {
+        Ok(Box::pin(copy.expect("it was requested").copied_volumes(&prefix)).await?)
+    })?;
+    let times = volumes
+        .into_iter()
+        .map(|(name, time)| (name, time.to_string()));
+    if json {
+        output::json(&std::collections::BTreeMap::from_iter(times));
+    } else {
+        times.for_each(|(name, time)| output::line(format!("{name}  {time}")));
     }
     Ok(ExitCode::SUCCESS)
 }

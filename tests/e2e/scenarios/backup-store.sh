@@ -97,6 +97,28 @@ holds web-first 1
 glidefs backup "$COPY" --keep-deleted-days 0
 refuses 'the copy has no' glidefs restore --from "$COPY" web@first too-late
 
+step 'a purge makes room in a copy that is too full for new data'
+mkdir small
+mount -t tmpfs -o size=1600K tmpfs small
+(
+    mkdir other
+    cd other
+    WORK=$PWD STORE=file://$PWD/store AWS='' configure 'servers.api.address = "127.0.0.1:8081"'
+    export GLIDEFS_API=http://127.0.0.1:8081 LOG=$WORK/n1/logs/other.log
+    small=file://$WORK/small/copy WORK=$PWD
+    start_server
+    for name in new old; do glidefs export create "$name" 0.01; done
+    fill old 7
+    glidefs backup "$small"
+    fill new 8
+    glidefs export delete old --purge
+    eventually prints '' find store -path '*/nbd/old/seg/*' -type f
+    refuses 'No space left' glidefs backup "$small"
+    glidefs backup "$small"
+    json_matches 'keys == ["new"]' glidefs restore --from "$small" --list --json
+    stop_server
+)
+
 step 'the copy heals a snapshot, which the cache cannot'
 glidefs export create logs 0.01
 fill logs 3

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blockcache::Id;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, stream};
 use serde::Serialize;
 use world::sync::Semaphore;
 use world::{Listed, Store, World};
@@ -136,13 +136,15 @@ impl<W: World> Bucket<W> {
             Box::pin(backup.copy_foreign(prefix)).await?;
         }
         let names = Box::pin(backup.list_source()).await?;
+        // A full target stops the copies, but not the deletions that make room in it.
+        let interruption = RefCell::new(None);
         // The bulk goes first, so that the roots are copied close together in time.
         let mut found = stream::iter(names)
-            .map(|name| Box::pin(backup.copy_directory(name)))
+            .map(|name| Box::pin(backup.copy_directory(name, &interruption)))
             .buffered(VOLUMES_MAX);
         // By the key of the object that holds their roots.
         let mut volumes = BTreeMap::<String, Vec<VolumeName>>::new();
-        while let Some(found) = found.try_next().await? {
+        while let Some(found) = found.next().await {
             if let Some((key, name)) = found {
                 volumes.entry(key).or_default().push(name);
             }
@@ -151,7 +153,8 @@ impl<W: World> Bucket<W> {
         stream::iter(volumes.values())
             .for_each_concurrent(VOLUMES_MAX, |it| Box::pin(backup.copy_members(it)))
             .await;
-        Box::pin(backup.expire()).await?;
+        let expired = Box::pin(backup.expire()).await;
+        interruption.take().map_or(expired, Err)?;
         Ok(backup.report.take())
     }
 }
@@ -161,22 +164,27 @@ impl<W: World, T: Store> Backup<'_, W, T> {
     async fn copy_directory(
         &self,
         name: VolumeName,
-    ) -> Result<Option<(String, VolumeName)>, VolumeError> {
+        interruption: &RefCell<Option<VolumeError>>,
+    ) -> Option<(String, VolumeName)> {
         let opened = async {
             let stored = Box::pin(self.source.read_root(&name)).await?;
             let root = stored.ok_or_else(|| vanished(&name))?.root;
             Ok((Reader::of(self.source, &root)?, root.state, root.group))
         };
         match opened.await {
-            Ok((_, State::Pending, _)) => Ok(None),
+            Ok((_, State::Pending, _)) => None,
+            Ok((_, state, _)) if state != State::Deleted && interruption.borrow().is_some() => None,
             Ok((reader, _, group)) => {
-                Box::pin(self.copy_listed(&reader, &name)).await?;
+                if let Err(error) = Box::pin(self.copy_listed(&reader, &name)).await {
+                    interruption.borrow_mut().get_or_insert(error);
+                    return None;
+                }
                 let key = group.map_or_else(|| name.root_key(), |it| group::key(Id(it.id)));
-                Ok(Some((key, name)))
+                Some((key, name))
             }
             Err(error) => {
                 self.fail(name.as_str(), &error);
-                Ok(None)
+                None
             }
         }
     }

@@ -10,13 +10,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use world::store::Part;
-use world::{Store, World};
+use world::{Store, UnixTime, World};
 
 use super::{Backup, list, root_name};
 use crate::format::name::{VOLUMES, VolumeName};
 use crate::format::root::{Root, State};
 use crate::store::{object, retry};
-use crate::{Bucket, VolumeError};
+use crate::{Bucket, FoundName, VolumeError};
 
 const RETENTION: &str = "backup-retention";
 const HISTORY: &str = "backup-history/";
@@ -143,6 +143,22 @@ impl<W: World, T: Store> Backup<'_, W, T> {
 }
 
 impl<W: World> Bucket<W> {
+    /// The volumes that a backup copy can restore and whose names start with `prefix`, each with the time of its newest state.
+    pub async fn copied_volumes(
+        &self,
+        prefix: &str,
+    ) -> Result<BTreeMap<String, UnixTime>, VolumeError> {
+        let mut found = BTreeMap::new();
+        for FoundName { name, .. } in self.names_after("", usize::MAX).await? {
+            if name.as_str().starts_with(prefix)
+                && let Some(root) = Box::pin(self.copied_root(&name, |_| true)).await?
+            {
+                found.insert(root.name, UnixTime(root.content.cut_time_ms));
+            }
+        }
+        Ok(found)
+    }
+
     /// The newest root of a volume in a backup copy that `is_wanted` accepts: its current one, or one from the history.
     pub(crate) async fn copied_root(
         &self,

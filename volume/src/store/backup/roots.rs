@@ -99,10 +99,14 @@ impl<W: World, T: Store> Backup<'_, W, T> {
                 }
                 _ => Ok(marked([0; 16])),
             };
-            if !nonce
-                .map_err(|error| refuse(error.to_string()))?
-                .starts_with(NONCE_MARK)
-            {
+            let is_ours = match nonce {
+                // The marker shows that this is our copy, so the run replaces the object.
+                Err(VolumeError::Damaged { .. }) => true,
+                nonce => nonce
+                    .map_err(|error| refuse(error.to_string()))?
+                    .starts_with(NONCE_MARK),
+            };
+            if !is_ours {
                 return Err(refuse(format!(
                     "a server has changed `{key}` since the last backup"
                 )));

@@ -111,6 +111,19 @@ fn a_damaged_object_in_the_copy_is_replaced() {
 }
 
 #[test]
+fn a_damaged_root_in_the_copy_is_replaced() {
+    let (node, volume, target) = stores();
+    overwrite(&node, &volume, 2, 0);
+    assert_eq!(failed(&node, &target), [""; 0]);
+    target.set("nbd/a/root", Bytes::new());
+    assert_eq!(failed(&node, &target), [""; 0]);
+    assert_eq!(
+        content(&target, "a").unwrap(),
+        content(&node.store, "a").unwrap()
+    );
+}
+
+#[test]
 fn the_owner_heals_what_it_has_cached_and_what_is_still_readable() {
     let (node, volume, _) = stores();
     node.sync(&volume, vec![data(0, &[1, 2]), data(10, &[3])]);
