@@ -208,6 +208,9 @@ pub struct VmStatus {
     /// Disk data that the target of the current migration has cached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warmed_bytes: Option<u64>,
+    /// Its last migration failed after the handover, so the guest was booted instead of continuing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rebooted_by_migration: bool,
 }
 
 impl From<VmDocument> for VmStatus {
@@ -219,6 +222,7 @@ impl From<VmDocument> for VmStatus {
             warnings: Vec::new(),
             workload: None,
             warmed_bytes: None,
+            rebooted_by_migration: false,
         }
     }
 }

@@ -84,9 +84,11 @@ pub struct RestorePoint {
 pub struct RestoreVolume {
     /// The backup policy that makes the copy.
     pub from_copy: Name,
-    /// The volume's name in the copy.
-    #[schema(value_type = String)]
-    pub volume: ExportName,
+    /// The name that the volume has or had.
+    pub volume: Name,
+    /// Its export, if the copy has several volumes that had this name.
+    #[schema(value_type = Option<String>)]
+    pub export: Option<ExportName>,
     /// Restore this snapshot instead of the volume's own content.
     pub snapshot: Option<String>,
     /// Restore the newest state up to this time in UTC, such as `2027-01-02` or `2027-01-02 03:00`.
@@ -138,6 +140,9 @@ pub struct PolicyStatus {
     /// How long the second store keeps what the first one has deleted. `None` leaves that to the second store's own setting.
     #[serde(default)]
     pub keep_deleted_days: Option<u16>,
+    /// When the last complete copy to the second store ended.
+    #[serde(default)]
+    pub copied_ms: Option<u64>,
 }
 
 impl From<BackupStatus> for PolicyStatus {
@@ -146,6 +151,7 @@ impl From<BackupStatus> for PolicyStatus {
             status,
             left_out: Vec::new(),
             keep_deleted_days: None,
+            copied_ms: None,
         }
     }
 }

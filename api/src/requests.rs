@@ -24,6 +24,14 @@ pub struct Options {
     pub replace_settings: bool,
 }
 
+/// The query parameter of a request that replaces a definition.
+#[derive(Clone, Copy, Debug, Default, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Precondition {
+    /// Fail with 412 if the resource was changed or deleted after this revision. Get it from `/v1/revision` before you read the resource.
+    pub if_revision: Option<u64>,
+}
+
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct SetState {
     pub wanted: Wanted,
@@ -61,6 +69,17 @@ pub struct Fork {
     pub with_memory: bool,
     /// Carries the client's request ID when a node forwards the request.
     pub request_id: Option<String>,
+}
+
+/// Forks of a VM as it is now. All come from one temporary snapshot.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Forks {
+    /// From 1 to 1,000.
+    pub names: Vec<Name>,
+    #[serde(default)]
+    pub with_memory: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize, ToSchema)]

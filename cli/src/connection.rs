@@ -28,6 +28,8 @@ pub(crate) struct Api {
     pub(crate) namespace: Option<Name>,
     /// The saved context of a remote cluster.
     pub(crate) context: Option<Name>,
+    /// Requests replace a definition only if it is as it was at this revision.
+    pub(crate) if_revision: Option<u64>,
 }
 
 impl From<Client> for Api {
@@ -36,6 +38,7 @@ impl From<Client> for Api {
             client,
             namespace: None,
             context: None,
+            if_revision: None,
         }
     }
 }
@@ -117,19 +120,22 @@ impl Api {
     }
 
     fn scoped(&self, path: &str) -> String {
-        match &self.namespace {
-            Some(namespace)
-                if !path
-                    .split(['?', '&'])
-                    .any(|it| it.starts_with("namespace=")) =>
-            {
-                format!(
-                    "{path}{}namespace={namespace}",
-                    if path.contains('?') { '&' } else { '?' }
-                )
-            }
-            _ => path.to_owned(),
-        }
+        let has_namespace = path
+            .split(['?', '&'])
+            .any(|it| it.starts_with("namespace="));
+        let namespace = self
+            .namespace
+            .as_ref()
+            .filter(|_| !has_namespace)
+            .map(|it| format!("namespace={it}"));
+        let revision = self.if_revision.map(|it| format!("if_revision={it}"));
+        namespace
+            .into_iter()
+            .chain(revision)
+            .fold(path.to_owned(), |path, parameter| {
+                let separator = if path.contains('?') { '&' } else { '?' };
+                format!("{path}{separator}{parameter}")
+            })
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use blixard_api::client::ClientError;
 use blixard_api::model::Name;
 use blixard_api::namespace::DEFAULT;
+use blixard_api::resources::Done;
 use hyper::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,6 +19,8 @@ use crate::{Ended, Failure, LOOK_EVERY};
 
 /// Long enough for an election.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(20);
+/// Long enough for the reboot that another command's update needs.
+const STALE_TIME_MAX: Duration = Duration::from_secs(180);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
@@ -117,6 +120,31 @@ impl Context {
             false => table.print(),
         }
         Ok(())
+    }
+
+    /// Runs a command that reads a resource and writes it back, until nobody else has changed the resource in between. The
+    /// command learns whether it is the first attempt.
+    pub(crate) async fn read_modify_write<T>(
+        &self,
+        command: impl AsyncFn(&Self, bool) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (started, mut context, mut is_first) = (Instant::now(), self.clone(), true);
+        loop {
+            context.node.if_revision =
+                match self.ask::<Done>(Method::GET, "/v1/revision", None).await {
+                    // A node up to 0.4.0 cannot check.
+                    Err(error) if error.is_absent() => None,
+                    read => Some(read?.revision),
+                };
+            match Box::pin(command(&context, is_first)).await {
+                Err(failure) if failure.is_stale && started.elapsed() < STALE_TIME_MAX => {
+                    is_first = false;
+                }
+                outcome => return outcome,
+            }
+            // Random, so that competing commands do not collide again.
+            tokio::time::sleep(Duration::from_millis(random::<1>()[0].into())).await;
+        }
     }
 
     /// Requests a change. All retries have the same request ID, so the cluster executes it once.

@@ -286,12 +286,18 @@ enum Command {
 struct Failure {
     code: u8,
     message: String,
+    /// The resource was changed after the command had read it.
+    is_stale: bool,
 }
 
 impl Failure {
     fn refused(message: impl Into<String>) -> Self {
         let message = message.into();
-        Self { code: 1, message }
+        Self {
+            code: 1,
+            message,
+            is_stale: false,
+        }
     }
 
     /// Exits silently with the code of a command in a guest.
@@ -302,20 +308,28 @@ impl Failure {
             Err(Self {
                 code,
                 message: String::new(),
+                is_stale: false,
             })
         }
     }
 
     fn unusable(message: impl Into<String>) -> Self {
         let message = message.into();
-        Self { code: 2, message }
+        Self {
+            code: 2,
+            message,
+            is_stale: false,
+        }
     }
 }
 
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         match error {
-            ClientError::Refused { message, .. } => Self::refused(message),
+            ClientError::Refused { message, status } => Self {
+                is_stale: status == hyper::StatusCode::PRECONDITION_FAILED,
+                ..Self::refused(message)
+            },
             ClientError::Unreachable {
                 address: Address::Node { .. },
                 ..

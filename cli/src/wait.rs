@@ -94,7 +94,17 @@ pub(crate) async fn report(context: &Context, name: &Name, goal: Goal, wait: Wai
     if wait.no_wait {
         return Ok(());
     }
-    match until(context, name, goal, wait).await? {
+    let vm = until(context, name, goal, wait).await?;
+    if let Goal::Migrated(_) = goal
+        && let Ok(status) = look_as::<VmStatus>(context, name, None).await
+        && status.rebooted_by_migration
+    {
+        let text = format!(
+            "{name}: rebooted, because the migration failed after the handover; see `blixard events --of {name}`"
+        );
+        return context.print(&status, &text);
+    }
+    match vm {
         vm if context.json => output::json(&vm),
         Some(vm) => {
             let on = vm

@@ -1,5 +1,6 @@
 //! `blixard apply` and `blixard diff`: their options, output and waits.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
 use blixard_api::apply::{Action, ApplyRequest, Outcome};
@@ -53,6 +54,8 @@ pub(crate) struct Arguments {
 
 /// Prints each step, and waits for VMs and rollouts.
 struct Reporter<'a> {
+    is_first: bool,
+    stale: RefCell<Option<Failure>>,
     context: &'a Context,
     wait: Wait,
 }
@@ -91,7 +94,24 @@ pub(crate) async fn reconcile(
     options: ApplyRequest,
     wait: Wait,
 ) -> Result<bool, Failure> {
-    let (reporter, is_dry) = (Reporter { context, wait }, options.dry_run);
+    reconcile_again(context, manifest, options, wait, true).await
+}
+
+/// Like [`reconcile`], within [`Context::read_modify_write`]. Only the first attempt prints the changes.
+pub(crate) async fn reconcile_again(
+    context: &Context,
+    manifest: Manifest,
+    options: ApplyRequest,
+    wait: Wait,
+    is_first: bool,
+) -> Result<bool, Failure> {
+    let reporter = Reporter {
+        context,
+        wait,
+        is_first,
+        stale: RefCell::new(None),
+    };
+    let is_dry = options.dry_run;
     let mut apply = Apply::new(context, manifest, options).await?;
     let mut outcomes = apply.plan().await?;
     if outcomes.is_empty() {
@@ -105,6 +125,7 @@ pub(crate) async fn reconcile(
     if writes {
         let kept = Vec::from_iter(outcomes.extract_if(.., |it| it.action == Action::Keep));
         outcomes = Box::pin(apply.write(outcomes, &reporter)).await?;
+        reporter.stale.take().map_or(Ok(()), Err)?;
         printed = outcomes.len();
         if !outcomes.iter().any(|it| has_failed(&it)) {
             outcomes.extend(apply.finish().await?);
@@ -207,12 +228,19 @@ impl Observer for Reporter<'_> {
         planned: &Outcome,
         write: impl Future<Output = Result<(), ManifestError>>,
     ) -> Result<(), ManifestError> {
-        self.print(planned);
+        if self.is_first {
+            self.print(planned);
+        }
         Box::pin(self.write_and_wait(planned, write))
             .await
             .map_err(|failure| {
-                output::notice(&format!("{}: {}", label(planned), failure.message));
-                ManifestError::Failed(failure.message)
+                let error = ManifestError::Failed(failure.message.clone());
+                if failure.is_stale {
+                    self.stale.replace(Some(failure));
+                } else {
+                    output::notice(&format!("{}: {}", label(planned), failure.message));
+                }
+                error
             })
     }
 }

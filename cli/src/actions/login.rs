@@ -79,6 +79,7 @@ impl Remote {
             },
             namespace: self.namespace.clone(),
             context: Some(name.clone()),
+            if_revision: None,
         })
     }
 }

@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 
 use blixard_api::failover::ClusterSettings;
 use blixard_api::model::Name;
-use blixard_api::recovery::{PointRestored, RecoveryPoint, Source};
+use blixard_api::recovery::{PointRestored, PolicyStatus, RecoveryPoint, Source};
 use blixard_api::resources::{Done, Wanted};
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -75,6 +75,9 @@ pub(crate) struct FromCopy {
     /// With --from-copy: restore this snapshot of the volume NAME
     #[arg(long, requires = "policy", conflicts_with = "id")]
     snapshot: Option<String>,
+    /// With --from-copy: restore this export, if several volumes had the name NAME
+    #[arg(long, requires = "policy", conflicts_with = "id")]
+    export: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -165,10 +168,16 @@ impl Restore {
                 .is_none_or(|at| output::time(it.at_ms)[..at.len()] <= **at)
         };
         points.retain(|it| id.is_none_or(|id| id == it.id) && is_in_time(it));
-        if copy.policy.is_some() && id.is_none() && (points.is_empty() || copy.snapshot.is_some()) {
+        if copy.policy.is_some()
+            && id.is_none()
+            && (points.is_empty() || copy.snapshot.is_some() || copy.export.is_some())
+        {
             return copy
                 .restore_volume(context, &name, new_name.as_ref(), at)
                 .await;
+        }
+        if let Some(policy) = copy.policy.as_ref().filter(|_| id.is_none()) {
+            keep_copied(context, policy, &mut points).await;
         }
         // Salvage that is not saved yet is still the newest, and an older one must not silently take its place.
         let is_left =
@@ -222,12 +231,26 @@ impl FromCopy {
         at: Option<String>,
     ) -> Ended {
         let name = new_name.unwrap_or(volume);
-        let request = json!({"from_copy": self.policy, "volume": volume, "snapshot": self.snapshot, "at": at, "name": name});
+        let request = json!({"from_copy": self.policy, "volume": volume, "export": self.export, "snapshot": self.snapshot, "at": at, "name": name});
         let restored = download(context, "/v1/volume-restores", &request).await?;
         context.print(
             &restored,
             &format!("volume {name}: restored from the second store"),
         )
+    }
+}
+
+/// Drops the backups from after the policy's last complete copy, unless there are no others.
+async fn keep_copied(context: &Context, policy: &Name, points: &mut Vec<RecoveryPoint>) {
+    // A policy with a copy belongs to no namespace. Ignore errors: the restore reports a missing policy.
+    let mut context = context.clone();
+    context.node.namespace = None;
+    let status = crate::kind::BACKUP
+        .get::<PolicyStatus>(&context, policy)
+        .await;
+    let copied_ms = status.ok().and_then(|it| it.copied_ms).unwrap_or(0);
+    if points.iter().any(|it| it.at_ms <= copied_ms) {
+        points.retain(|it| it.at_ms <= copied_ms);
     }
 }
 

@@ -41,6 +41,12 @@ pub(crate) struct Arguments {
 
 impl Arguments {
     pub(super) async fn run(self, context: &Context) -> Ended {
+        context
+            .read_modify_write(async |context, _| self.attempt(context).await)
+            .await
+    }
+
+    async fn attempt(&self, context: &Context) -> Ended {
         let before: ClusterSettings = context.ask(Method::GET, PATH, None).await?;
         let (mut settings, mut table) = (before.clone(), Table::new(&["SETTING", "VALUE"]));
         for (name, wanted, value) in [
@@ -60,12 +66,12 @@ impl Arguments {
             *value = wanted.map_or(*value, |it| it.try_into().unwrap_or(u32::MAX));
             table.row([name.to_owned(), output::duration((*value).into())]);
         }
-        if let Some(model) = self.cpu_model {
+        if let Some(model) = self.cpu_model.clone() {
             settings.cpu_model = Some(model).filter(|it| it != "host");
         }
         table
             .row(["cpu-model", settings.cpu_model.as_deref().unwrap_or("host")].map(str::to_owned));
-        settings.team_subnets = self.team_subnets.unwrap_or(settings.team_subnets);
+        settings.team_subnets = self.team_subnets.clone().unwrap_or(settings.team_subnets);
         table.row([
             "team-subnets".to_owned(),
             Vec::from_iter(settings.team_subnets.iter().map(ToString::to_string)).join(","),

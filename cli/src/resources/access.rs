@@ -166,14 +166,12 @@ impl NamespaceCommand {
                     .await
             }
             Self::Set { quota, clear } => {
-                let old: NamespaceStatus = NAMESPACE.get(context, &quota.name).await?;
-                NAMESPACE
-                    .put(
-                        context,
-                        &quota.name,
-                        quota.over(&if clear { Amounts::default() } else { old.quota }),
-                    )
-                    .await?;
+                let update = async |context: &Context, _| {
+                    let old: NamespaceStatus = NAMESPACE.get(context, &quota.name).await?;
+                    let spec = quota.over(&if clear { Amounts::default() } else { old.quota });
+                    NAMESPACE.put(context, &quota.name, spec).await
+                };
+                context.read_modify_write(update).await?;
                 NAMESPACE.report(context, &quota.name, "changed").await
             }
             Self::Delete { name } => NAMESPACE.delete(context, &name).await,

@@ -11,7 +11,7 @@ use super::vm;
 use crate::output::Table;
 use crate::{Context, Ended};
 
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct Rules {
     /// Block connections to an IPv4 address or range, a domain such as *.example.com, `private` or `all`. Repeatable
     #[arg(long, value_name = "DESTINATION", value_delimiter = ',')]
@@ -51,7 +51,7 @@ impl Change {
             &vm::locate(context, &self.name).await?,
             format!("/v1/vms/{}", self.name),
         );
-        if self.clear || self.rules.policy().is_some() {
+        let update = async |context: &Context, _| {
             let mut definition = vm::look(context, &self.name, None).await?.definition();
             let before = json!(definition);
             definition.settings.egress = self.rules.policy();
@@ -63,6 +63,10 @@ impl Change {
                 )
                 .await?;
             crate::kind::VM.print_changes(&self.name, &before, &json!(definition));
+            Ok(())
+        };
+        if self.clear || self.rules.policy().is_some() {
+            context.read_modify_write(update).await?;
         }
         let policy: Egress = context
             .ask(Method::GET, &format!("{path}/egress"), None)

@@ -90,11 +90,6 @@ pub(crate) enum Command {
 
 impl Command {
     pub(crate) async fn run(self, context: &Context) -> Ended {
-        let context = &match &self {
-            Self::Update { name, .. } => FUNCTION.locate_for_change(context, name).await?,
-            _ => context.clone(),
-        };
-        let mut before = None;
         let (method, path, body, name) = match self {
             Self::Deploy(arguments) => return Box::pin(arguments.run(context)).await,
             Self::Invoke(arguments) => return Box::pin(arguments.run(context)).await,
@@ -102,12 +97,7 @@ impl Command {
             Self::Show { name } => return show(context, &name).await,
             Self::Logs { name, follow } => return logs::print(context, &name, follow).await,
             Self::Delete { name } => return FUNCTION.delete(context, &name).await,
-            Self::Update { name, options } => {
-                let mut spec = get(context, &name).await?.spec;
-                before = Some(json!(spec));
-                options.apply(&mut spec)?;
-                (Method::PUT, String::new(), json!(spec), name)
-            }
+            Self::Update { name, options } => return update(context, &name, &options).await,
             Self::Alias {
                 name,
                 alias,
@@ -122,11 +112,8 @@ impl Command {
             Self::Rollback { name } => (Method::POST, format!("/{name}/rollback"), json!({}), name),
         };
         context
-            .change::<Done>(method, &format!("{}{path}", FUNCTION.path()), body.clone())
+            .change::<Done>(method, &format!("{}{path}", FUNCTION.path()), body)
             .await?;
-        before
-            .iter()
-            .for_each(|it| FUNCTION.print_changes(&name, it, &body));
         report(context, &name, "updated").await
     }
 }
@@ -184,6 +171,22 @@ pub(crate) fn table(all: &[FunctionStatus]) -> Table {
         );
     }
     table
+}
+
+async fn update(context: &Context, name: &Name, options: &options::Policy) -> Ended {
+    let context = &FUNCTION.locate_for_change(context, name).await?;
+    let attempt = async |context: &Context, _| {
+        let mut spec = get(context, name).await?.spec;
+        let before = json!(spec);
+        options.clone().apply(&mut spec)?;
+        context
+            .change::<Done>(Method::PUT, &FUNCTION.path(), json!(spec))
+            .await?;
+        FUNCTION.print_changes(name, &before, &json!(spec));
+        Ok(())
+    };
+    context.read_modify_write(attempt).await?;
+    report(context, name, "updated").await
 }
 
 async fn show(context: &Context, name: &Name) -> Ended {

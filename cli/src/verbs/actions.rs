@@ -205,6 +205,16 @@ impl<'a> Shared<'a> {
             ));
         }
         let context = &kind.locate_for_change(context, name).await?;
+        let update = async |context: &Context, _| {
+            kind.put(context, name, self.updated(context, kind, name).await?)
+                .await
+        };
+        context.read_modify_write(update).await?;
+        kind.report(context, name, "updated").await
+    }
+
+    /// The resource's spec with the changes.
+    async fn updated(&self, context: &Context, kind: Kind, name: &Name) -> Result<Value, Failure> {
         let status: Value = kind.get(context, name).await?;
         let mut spec = match kind == VOLUME {
             true => json!({"name": name, "size_gb": status["size_gb"]}),
@@ -239,8 +249,7 @@ impl<'a> Shared<'a> {
                 "a name cannot be changed; create another, and delete this one",
             ));
         }
-        kind.put(context, name, spec).await?;
-        kind.report(context, name, "updated").await
+        Ok(spec)
     }
 
     /// Waits for each kind, because the next may be in use until then.

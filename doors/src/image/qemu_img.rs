@@ -24,7 +24,12 @@ struct Extent {
 #[expect(clippy::disallowed_methods, reason = "qemu-img itself")]
 fn spawn(arguments: &[&str], input: &File, errors: Stdio) -> io::Result<Child> {
     let mut command = Command::new("qemu-img");
+    // It parses files from anywhere, and the environment can hold the store's credentials.
+    let kept = ["PATH", "LD_LIBRARY_PATH", "QEMU_MODULE_DIR"]
+        .map(|name| Some((name, std::env::var_os(name)?)));
     command
+        .env_clear()
+        .envs(kept.into_iter().flatten())
         .args(arguments)
         .stdin(input.try_clone()?)
         .stdout(Stdio::piped())

@@ -77,6 +77,8 @@ pub struct Cluster {
     pub keyring: tokio::sync::watch::Sender<super::keyring::Keyring>,
     /// This process has committed an entry as leader.
     has_committed: Arc<AtomicBool>,
+    /// See [`Self::unless_changed_since`].
+    read_at: Option<u64>,
     pub me: NodeId,
 }
 
@@ -201,6 +203,7 @@ impl Cluster {
             cache_reports: CacheReports::default(),
             keyring: tokio::sync::watch::Sender::default(),
             has_committed: Arc::default(),
+            read_at: None,
             me,
         })
     }
@@ -251,8 +254,22 @@ impl Cluster {
         }
     }
 
-    async fn replicate(&self, id: Option<String>, command: Change) -> Result<Done, AskError> {
-        if !command.is_supported(self.replica.look(|state| state.schema)) {
+    /// A handle whose changes replace a definition only if it is as it was at this revision. Until every node is upgraded, they
+    /// replace it in any case.
+    #[must_use]
+    pub fn unless_changed_since(&self, revision: Option<u64>) -> Self {
+        Self {
+            read_at: revision.or(self.read_at),
+            ..self.clone()
+        }
+    }
+
+    async fn replicate(&self, id: Option<String>, mut command: Change) -> Result<Done, AskError> {
+        let schema = self.replica.look(|state| state.schema);
+        if let Some(revision) = self.read_at.filter(|_| schema >= 13) {
+            command = command.unless_changed_since(revision);
+        }
+        if !command.is_supported(schema) {
             return Err(AskError::TooNew);
         }
         let request = Entry {

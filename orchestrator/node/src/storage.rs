@@ -19,7 +19,7 @@ pub use glidefs::GlideFs;
 pub(crate) use glidefs::RELOAD;
 pub use glidefs::api;
 pub use managed::LEFT_MARKER;
-pub use managed::{ManagedError, ManagedGlideFs};
+pub use managed::{ManagedError, ManagedGlideFs, with_stale_credentials};
 pub use request::send;
 use tokio::io::{AsyncRead, AsyncWrite};
 

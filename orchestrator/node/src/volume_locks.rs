@@ -1,30 +1,58 @@
 //! Works on volumes that no VM has open, under a lock in the cluster state. The caller must not cancel this work.
 
+use std::time::Duration;
+
 use blixard_api::model::{Generation, Name};
 use orchestrator_cluster::raft::{AskError, Cluster};
 use orchestrator_state::{
     ArchiveChange, Change, Done, Refused, ResourceError, VolumeChange, VolumeOutcome,
 };
+use tokio::time::{Instant, sleep};
+
+/// How long a request waits for another one's lock.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Locks a disk of a VM that is on no node, which keeps that VM from starting.
-pub fn of_vm(cluster: &Cluster, disk: &Name) -> impl FnOnce(String) -> Change + use<> {
+pub fn of_vm(cluster: &Cluster, disk: &Name) -> impl Fn(String) -> Change + use<> {
     let (node, disk) = (cluster.me, disk.clone());
-    move |token| ArchiveChange::LockVm { disk, node, token }.into()
+    move |token| {
+        ArchiveChange::LockVm {
+            disk: disk.clone(),
+            node,
+            token,
+        }
+        .into()
+    }
 }
 
 /// `lock` makes the change that locks `name` with a token. `work` gets the generation with which it may open the volume.
 pub async fn with_lock<E: From<AskError>, F: Future<Output = Result<VolumeOutcome, E>>>(
     cluster: &Cluster,
     name: &Name,
-    lock: impl FnOnce(String) -> Change,
+    lock: impl Fn(String) -> Change,
     request_id: Option<String>,
     work: impl FnOnce(Generation) -> F,
 ) -> Result<Done, E> {
     let token = format!("{:032x}", u128::from_le_bytes(crate::guest::random()));
     let outcome = async {
-        cluster
-            .submit(Some(token.clone()), lock(token.clone()))
-            .await?;
+        let deadline = Instant::now() + WAIT_MAX;
+        for attempt in 0.. {
+            match cluster
+                .submit(Some(format!("{token}-{attempt}")), lock(token.clone()))
+                .await
+            {
+                Err(AskError::Refused(Refused::Resource(ResourceError::Locked(_))))
+                    if Instant::now() < deadline =>
+                {
+                    sleep(RETRY_INTERVAL).await;
+                }
+                locked => {
+                    locked?;
+                    break;
+                }
+            }
+        }
         let held = cluster.known().look(|state| {
             Some(
                 state

@@ -1,5 +1,6 @@
 //! Runs other programs to completion.
 
+use std::ffi::OsString;
 use std::io::{self, Seek as _, Write as _};
 use std::time::Duration;
 
@@ -7,6 +8,21 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::Command;
 
 const ERROR_LINES_MAX: usize = 6;
+
+/// The part of this process's environment that any program may get. The rest can hold the store's credentials.
+pub fn harmless_environment() -> impl Iterator<Item = (OsString, OsString)> {
+    const NAMES: [&str; 8] = [
+        "PATH",
+        "LD_LIBRARY_PATH",
+        "QEMU_MODULE_DIR",
+        "TMPDIR",
+        "TZ",
+        "NO_COLOR",
+        "RUST_LOG",
+        "RUST_BACKTRACE",
+    ];
+    std::env::vars_os().filter(|(name, _)| NAMES.iter().any(|it| name == it))
+}
 
 /// Returns the program's output. Errors name the program and end with the last lines of its standard error.
 pub async fn run(command: &mut Command, input: &str, wait_max: Duration) -> io::Result<String> {

@@ -13,6 +13,7 @@ mod upstream;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::num::NonZeroU16;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use blixard_api::client::Stream;
 use blixard_api::model::Name;
+use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::RETRY_AFTER;
@@ -28,7 +30,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper::{Request, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
@@ -50,6 +52,8 @@ pub(super) struct Ingress {
     network: Option<Name>,
     /// It serves sandboxes instead.
     sandboxes: Option<super::e2b::E2b>,
+    /// Closes the oldest connection, once its request in progress has ended.
+    crowded: Notify,
 }
 
 /// One client's connection.
@@ -70,31 +74,23 @@ impl Ingress {
             upstreams: Upstreams::new(),
             network: None,
             sandboxes: None,
+            crowded: Notify::new(),
         })
+    }
+
+    /// Makes room for a client that waits, so that idle connections to one site cannot block the others.
+    pub(super) fn close_oldest(&self) {
+        self.crowded.notify_one();
     }
 
     /// Returns when the connection has ended. Errors only concern that client.
     pub(super) async fn serve(self: &Arc<Self>, client: TcpStream, from: IpAddr) -> Option<()> {
-        let (is_http2, stream): (bool, Stream) = match &self.tls {
-            Some(tls) => {
-                let stream = timeout(CLIENT_WAIT_MAX, tls.accept(client))
-                    .await
-                    .ok()?
-                    .ok()?;
-                // A validation ends with its handshake.
-                let protocol = Some(stream.get_ref().1.alpn_protocol())
-                    .filter(|it| *it != Some(acme::ALPN))?;
-                (protocol == Some(b"h2"), Box::new(stream))
-            }
-            None => {
-                // The preface of HTTP/2 with prior knowledge.
-                let mut start = [0; 3];
-                timeout(CLIENT_WAIT_MAX, client.peek(&mut start))
-                    .await
-                    .ok()?
-                    .ok()?;
-                (start == *b"PRI", Box::new(client))
-            }
+        // A request to close that found no connection is not meant for this one.
+        self.crowded.notified().now_or_never();
+        let mut crowded = pin!(self.crowded.notified());
+        let (is_http2, stream) = tokio::select! {
+            opened = timeout(CLIENT_WAIT_MAX, self.open(client)) => opened.ok()??,
+            () = &mut crowded => return None,
         };
         let (upgrades, mut upgrade) = mpsc::channel(1);
         let connection = Arc::new(Connection {
@@ -110,10 +106,12 @@ impl Ingress {
                 .timer(TokioTimer::new())
                 .keep_alive_interval(CLIENT_WAIT_MAX)
                 .max_header_list_size(HEADER_BYTES_MAX.into());
-            let mut serving =
-                std::pin::pin!(server.serve_connection(TokioIo::new(stream), service));
+            let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service));
             // hyper has no idle timeout for HTTP/2. Requests in progress finish, and the client reconnects.
-            timeout(5 * CLIENT_WAIT_MAX, &mut serving).await.err()?;
+            tokio::select! {
+                ended = timeout(5 * CLIENT_WAIT_MAX, &mut serving) => { ended.err()?; }
+                () = crowded => {}
+            }
             serving.as_mut().graceful_shutdown();
             return serving.await.ok();
         }
@@ -122,11 +120,18 @@ impl Ingress {
             .timer(TokioTimer::new())
             .header_read_timeout(CLIENT_WAIT_MAX)
             .max_buf_size(HEADER_BYTES_MAX.into());
-        server
-            .serve_connection(TokioIo::new(stream), service)
-            .with_upgrades()
-            .await
-            .ok()?;
+        let mut serving = pin!(
+            server
+                .serve_connection(TokioIo::new(stream), service)
+                .with_upgrades()
+        );
+        tokio::select! {
+            ended = &mut serving => ended.ok()?,
+            () = crowded => {
+                serving.as_mut().graceful_shutdown();
+                serving.await.ok()?;
+            }
+        }
         // Here, so that an upgraded connection still counts against the port's limit.
         let (client, guest, _in_flight) = upgrade.try_recv().ok()?;
         tokio::io::copy_bidirectional(
@@ -136,6 +141,21 @@ impl Ingress {
         .await
         .ok()
         .map(drop)
+    }
+
+    /// Also returns whether the client speaks HTTP/2.
+    async fn open(&self, client: TcpStream) -> Option<(bool, Stream)> {
+        let Some(tls) = &self.tls else {
+            // The preface of HTTP/2 with prior knowledge.
+            let mut start = [0; 3];
+            client.peek(&mut start).await.ok()?;
+            return Some((start == *b"PRI", Box::new(client)));
+        };
+        let stream = tls.accept(client).await.ok()?;
+        // A validation ends with its handshake.
+        let protocol =
+            Some(stream.get_ref().1.alpn_protocol()).filter(|it| *it != Some(acme::ALPN))?;
+        Some((protocol == Some(b"h2"), Box::new(stream)))
     }
 }
 
@@ -180,6 +200,7 @@ impl Connection {
             upstreams,
             network,
             sandboxes,
+            ..
         } = &*self.ingress;
         let is_grpc = headers::is_grpc(&request);
         let authority = headers::for_guest(

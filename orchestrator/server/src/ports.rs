@@ -31,6 +31,8 @@ use orchestrator_state::{State, VmChange, Wanted};
 pub(super) const WAKE_WAIT_MAX: Duration = Duration::from_secs(120);
 /// Connections per port. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 4096;
+/// If the connection that an ingress has told to close is still busy after this time, it tells the next one.
+const CLOSE_WAIT_MAX: Duration = Duration::from_millis(20);
 /// TCP keepalive interval and probe count for clients.
 const CLIENT_ASKED_EVERY: Duration = Duration::from_secs(60);
 const CLIENT_QUESTIONS: u32 = 5;
@@ -202,7 +204,6 @@ async fn listen(node: Node, listener: TcpListener, target: PortTarget) {
     };
     let shared = Arc::new((node, handler, target));
     loop {
-        let place = Arc::clone(&room).acquire_owned().await;
         let (client, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -211,6 +212,7 @@ async fn listen(node: Node, listener: TcpListener, target: PortTarget) {
                 continue;
             }
         };
+        let place = admit(&room, &shared.1).await;
         let shared = Arc::clone(&shared);
         tokio::spawn(async move {
             let (node, handler, to) = &*shared;
@@ -219,6 +221,22 @@ async fn listen(node: Node, listener: TcpListener, target: PortTarget) {
             }
             drop(place);
         });
+    }
+}
+
+/// Waits until the port has room for a connection. An ingress makes room.
+async fn admit(room: &Arc<Semaphore>, handler: &Handler) -> tokio::sync::OwnedSemaphorePermit {
+    loop {
+        if let Handler::Ingress(ingress) = handler
+            && room.available_permits() == 0
+        {
+            ingress.close_oldest();
+        }
+        if let Ok(place) =
+            tokio::time::timeout(CLOSE_WAIT_MAX, Arc::clone(room).acquire_owned()).await
+        {
+            return place.expect("it is never closed");
+        }
     }
 }
 

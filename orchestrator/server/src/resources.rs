@@ -4,7 +4,7 @@ use axum::extract::{Query, State};
 use axum::handler::Handler;
 use axum::{Extension, Json};
 use blixard_api::kinds;
-use blixard_api::requests::Options;
+use blixard_api::requests::{Options, Precondition};
 use blixard_api::resources::Done;
 use serde_json::Value;
 
@@ -70,7 +70,8 @@ fn of_kind<K: Rules>() -> Vec<Operation> {
                 &format!("{verb} one {kind}"),
                 put.layer(Extension((kind, if_exists))),
             )
-            .takes(of::<K::Spec>),
+            .takes(of::<K::Spec>)
+            .query::<Precondition>(),
         );
     }
     all
@@ -99,8 +100,10 @@ async fn put(
     Extension((kind, if_exists)): Extension<(Kind, IfExists)>,
     caller: Extension<Caller>,
     options: Query<Options>,
+    precondition: Query<Precondition>,
     spec: Json<Value>,
 ) -> Reply<Done> {
+    let node = node.unless_changed_since(precondition.if_revision);
     (Operations::of(kind).put)(&node, &caller, spec.0, if_exists, &options)
         .await
         .map(Json)

@@ -12,5 +12,6 @@ pub(super) mod rebuilds;
 pub(super) mod snapshot_usage;
 pub(super) mod snapshots;
 mod starts;
+mod temporary_snapshots;
 pub(super) mod vms;
 pub(super) mod volumes;

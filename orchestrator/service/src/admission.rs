@@ -6,7 +6,7 @@ use blixard_api::requests::SetState;
 use crate::ApiError;
 use blixard_api::definition::VmDefinition;
 use blixard_api::error::Reason;
-use orchestrator_state::{Change, Entry, Phase, Refused, State, Wanted};
+use orchestrator_state::{Change, Entry, Phase, Refused, State, Wanted, scheduler};
 
 /// Refuses a change of an existing VM that would be accepted and then have no effect.
 pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), ApiError> {
@@ -15,6 +15,14 @@ pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), ApiError>
     };
     if vm.wanted == Wanted::Deleted {
         return Err(Refused::Deleted(spec.name.clone()).into());
+    }
+    let grows = spec.memory_mb > vm.spec.memory_mb || spec.cpus > vm.spec.cpus;
+    if grows && vm.wanted != Wanted::Stopped && !scheduler::fits_some_node(state, spec.resources())
+    {
+        return Err(ApiError::conflict(format!(
+            "no node has room for {} vCPUs and {} MiB of memory even when it is empty, so VM `{}` could not start again; see `blixard cluster status`",
+            spec.cpus, spec.memory_mb, spec.name
+        )));
     }
     let exists = |disk: &Name| vm.made.contains(disk) || vm.created.contains(disk);
     let is_replaced = state.replaced_image(spec).is_some();
@@ -193,7 +201,7 @@ pub(super) fn check_platform(
         Some(format!(
             "{}: {}",
             node.name,
-            orchestrator_state::scheduler::platform_obstacle(state, settings, *id)?
+            scheduler::platform_obstacle(state, settings, *id)?
         ))
     });
     match reasons.collect::<Option<Vec<_>>>() {

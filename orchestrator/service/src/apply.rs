@@ -41,6 +41,8 @@ pub struct Planner<'a> {
 pub struct Step<'a> {
     outcome: Outcome,
     write: Option<BoxFuture<'a, Result<Done>>>,
+    /// The request's `if_revision` has refused the write.
+    is_stale: bool,
 }
 
 impl Node {
@@ -71,6 +73,10 @@ impl Node {
                 }
                 planner.release(released).await?;
             }
+        }
+        // The client has to read again, and needs no outcomes.
+        if steps.iter().any(|it| it.is_stale) {
+            return Err(ResourceError::Changed.into());
         }
         Ok(steps
             .into_iter()
@@ -174,6 +180,7 @@ impl<'a> Planner<'a> {
             let mut step = Step {
                 outcome: Outcome::new(&declaration.kind, declaration.name()),
                 write: None,
+                is_stale: false,
             };
             let planned = match Kind::named(&declaration.kind) {
                 Some(kind) => (Operations::of(kind).plan)(self, declaration, &mut step).await,
@@ -372,6 +379,7 @@ impl<'a> Planner<'a> {
             "APPLY"
         };
         let status = error.as_ref().map_or(StatusCode::OK, |it| it.status);
+        step.is_stale = status == StatusCode::PRECONDITION_FAILED;
         self.node.audit(
             self.caller,
             format!("{verb} {}", step.outcome.reference()),

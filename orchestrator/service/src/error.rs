@@ -108,6 +108,10 @@ impl From<AskError> for ApiError {
                 | Refused::NoImage(_)
                 | Refused::Resource(ResourceError::NotFound(..)),
             ) => Self::not_found(error),
+            AskError::Refused(Refused::Resource(ResourceError::Changed)) => {
+                Self::new(StatusCode::PRECONDITION_FAILED, error)
+                    .with_code(ErrorCode::ConcurrentChange)
+            }
             AskError::Refused(why) => Self::conflict(&why)
                 .with_code(code_of(&why))
                 .because(reason_of(&why)),

@@ -104,6 +104,17 @@ impl<H, S> Node<H, S> {
             .map_err(|_late| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text.to_owned()))
     }
 
+    /// This node, for a request that was computed from the state at this revision. See [`Cluster::unless_changed_since`].
+    #[must_use]
+    pub fn unless_changed_since(&self, revision: Option<u64>) -> Box<Self>
+    where
+        Self: Clone,
+    {
+        let mut node = Box::new(self.clone());
+        node.cluster = self.cluster.unless_changed_since(revision);
+        node
+    }
+
     /// A linearizable read.
     pub async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T> {
         Ok(self.cluster.current().await?.look(read))

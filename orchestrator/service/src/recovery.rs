@@ -6,4 +6,5 @@ mod copies;
 pub(super) mod drill;
 pub(super) mod recovery_points;
 mod scrub;
+mod store_owner;
 pub(super) mod trash;

@@ -28,6 +28,8 @@ pub use recipe::wait_for_port;
 pub use spares::Claim;
 pub use volumes::Mount;
 
+/// Attempts to update a sandbox that others keep changing.
+const UPDATES_MAX: u32 = 20;
 const PAUSE_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Of metadata and variables, which every node keeps in memory.
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
@@ -257,10 +259,25 @@ impl Node {
     }
 
     pub async fn set_sandbox_egress(&self, vm: &Vm, egress: Egress) -> Result<()> {
-        let mut definition = vm.definition();
-        definition.settings.egress = Some(self.isolated(egress)?);
-        self.commit(VmChange::define(definition, Define::Change))
-            .await?;
+        let egress = Some(self.isolated(egress)?);
+        for attempt in 1.. {
+            let now = Box::new(self.find_vm(&vm.spec.name).await?);
+            let mut definition = now.definition();
+            definition.settings.egress.clone_from(&egress);
+            match self
+                .unless_changed_since(Some(now.changed))
+                .commit(VmChange::define(definition, Define::Change))
+                .await
+            {
+                Err(error)
+                    if error.status == hyper::StatusCode::PRECONDITION_FAILED
+                        && attempt < UPDATES_MAX => {}
+                done => {
+                    done?;
+                    break;
+                }
+            }
+        }
         self.enforced_egress(&vm.spec.name, &Options::default())
             .await
             .map(drop)
@@ -293,7 +310,11 @@ impl Node {
         })
     }
 
-    async fn wait_for_vm(&self, key: &Name, is_done: impl Fn(&Vm) -> bool) -> Result<()> {
+    pub(crate) async fn wait_for_vm(
+        &self,
+        key: &Name,
+        is_done: impl Fn(&Vm) -> bool,
+    ) -> Result<()> {
         let known = self.cluster.current().await?;
         let mut changes = known.changes();
         let done = async {

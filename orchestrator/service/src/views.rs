@@ -62,6 +62,9 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
 
 pub(super) fn with_workload(state: &State, it: &Vm) -> VmStatus {
     let mut status = VmStatus::from(vm(state, it));
+    status.rebooted_by_migration = it.placement.is_some_and(|now| {
+        it.guest.arrival == Some(orchestrator_state::Arrival::Rebooted(now.generation))
+    });
     status.warmed_bytes = it.moving.and(it.guest.warmed_bytes);
     status.workload.clone_from(&it.guest.workload);
     status.warnings = warnings(state, it).collect();

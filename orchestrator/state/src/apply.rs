@@ -9,6 +9,15 @@ use crate::{
 
 impl State {
     pub fn apply_entry(&mut self, entry: &Entry) -> Outcome {
+        // This refusal is not recorded, so the proposer can use the same ID for a change to the newer definition.
+        if let Change::Conditional { revision, change } = &entry.command
+            && entry
+                .id
+                .as_ref()
+                .is_none_or(|id| self.answered(id).is_none())
+        {
+            self.check_unchanged(change, *revision)?;
+        }
         let outcome = self.once(entry.id.as_ref(), entry.at_ms, |state| {
             state.run(&entry.command, entry.at_ms)
         });
@@ -122,7 +131,9 @@ impl State {
             Change::Owner(change) => self.change_owners(change)?,
             Change::Usage(change) => self.change_usage(change)?,
             Change::Deleting(kind, key) => self.record_deletion(*kind, key, at_ms),
+            Change::Conditional { change, .. } => self.run(change, at_ms)?,
         }
+        self.record_write(change);
         Ok(())
     }
 
@@ -278,12 +289,14 @@ impl Change {
     fn is_allowed_when_fenced(&self) -> bool {
         matches!(
             self,
-            Self::Node(
-                NodeChange::Join { .. }
-                    | NodeChange::Hear { .. }
-                    | NodeChange::Maintain { .. }
-                    | NodeChange::Advertise { .. }
-            ) | Self::Health(_)
+            Self::Conditional { .. }
+                | Self::Node(
+                    NodeChange::Join { .. }
+                        | NodeChange::Hear { .. }
+                        | NodeChange::Maintain { .. }
+                        | NodeChange::Advertise { .. }
+                )
+                | Self::Health(_)
                 | Self::Rewind
                 | Self::Keys(_)
                 | Self::Grant(_)

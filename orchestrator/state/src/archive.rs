@@ -128,6 +128,8 @@ pub struct Archive {
     /// By policy. One from before schema 13 has no entry until it is set.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub keep_deleted_days: BTreeMap<Name, u16>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub copied: BTreeMap<Name, runs::Copied>,
     pub(super) exports: exports::Exports,
     /// The store paths that were last copied to the binary cache, newest first.
     closures: Vec<String>,

@@ -12,6 +12,7 @@ mod index;
 mod nodes;
 mod operations;
 mod resources;
+mod revisions;
 mod rewind;
 pub mod scheduler;
 mod tenancy;
@@ -62,6 +63,7 @@ pub use vm::failover::{Cause, FailoverChange};
 pub use vm::guest::DeviceSet;
 pub use vm::guest::{Guest, GuestReport};
 pub use vm::live::{Grouping, LiveChange};
+pub use vm::migration::Arrival;
 pub use vm::sandboxes::{Role, Sandbox, SandboxChange, TEMPLATE_SNAPSHOT, Template};
 pub use wire::change::{Change, Entry, NodeChange, VmChange};
 pub use wire::command::Define;
@@ -119,6 +121,9 @@ pub struct State {
     pub volumes: BTreeMap<Name, f64>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volume_locks: BTreeMap<Name, resources::volumes::Lock>,
+    /// The revision that last wrote each definition, by `KIND/KEY`. VMs have their own.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    written: BTreeMap<String, u64>,
     #[serde(
         default,
         skip_serializing_if = "resources::functions::Catalog::is_empty"
@@ -353,6 +358,7 @@ impl Default for State {
             ingresses: BTreeMap::new(),
             volumes: BTreeMap::new(),
             volume_locks: BTreeMap::new(),
+            written: BTreeMap::new(),
             functions: resources::functions::Catalog::default(),
             platforms: BTreeMap::new(),
             nix_keys: BTreeSet::new(),

@@ -412,6 +412,14 @@ fn free_for(state: &State, vm: &Vm, node: NodeId) -> Resources {
     }
 }
 
+/// Whether a VM of this size would fit on some node without other workloads.
+pub fn fits_some_node(state: &State, size: Resources) -> bool {
+    let mut sizes = state.nodes.values().map(|it| it.resources);
+    sizes.any(|it| {
+        size.memory_mb <= it.memory_mb && size.cpus <= it.cpus.saturating_mul(vcpus_per_cpu(state))
+    })
+}
+
 fn free(state: &State, node: NodeId) -> Resources {
     let has = state.nodes.get(&node).map(|it| it.resources);
     let (has, taken) = (has.unwrap_or_default(), state.taken(node));

@@ -590,6 +590,14 @@ impl State {
         // Reject duplicate reports and those from an earlier placement.
         let current = vm.placement.filter(|it| it.generation == generation);
         let placement = current.ok_or_else(|| Refused::Stale(name.clone()))?;
+        if !matches!(
+            found,
+            Found::Failed { .. } | Found::Unfit { .. } | Found::Died
+        ) {
+            vm.guest
+                .arrival
+                .take_if(|it| *it == crate::Arrival::Pending);
+        }
         let (phase, why) = match found {
             Found::Running => (Phase::Running, None),
             Found::Stopping => (Phase::Stopping, None),

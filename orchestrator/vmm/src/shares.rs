@@ -43,6 +43,8 @@ pub(super) async fn serve(shares: &[Share], directory: &Path) -> io::Result<Serv
 
         servers.0.push(spawn_without_setuid(
             Command::new("unshare")
+                .env_clear()
+                .envs(orchestrator_runtime::program::harmless_environment())
                 .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"))
                 .args(["--mount", "/bin/sh", "-c", include_str!("share.sh"), "sh"])
                 .arg(program)

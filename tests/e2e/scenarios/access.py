@@ -20,13 +20,13 @@ viewer GET functions functions/_ secrets nodes nodes/_/vms whoami namespaces
 viewer GET settings recovery-points kinds gitops gitops/_ backups backups/_ buckets/_
 viewer GET deployments/_ ingresses/_ namespaces/_ networks/_ secrets/_ services/_
 viewer GET volumes/_ functions/_/details vms/_/egress vms/_/logs vms/_/usage
-viewer GET deployments/_/logs
+viewer GET deployments/_/logs revision
 viewer POST plan validate dry-run apply functions/_/logs
 viewer* GET storage last-known doctor starts /metrics
 operator GET vms/_/console vms/_/agent vms/_/ports/_ images/_/_ image-import
 operator GET function-deploy image-build sandbox-template
 operator POST vms vms/_/want vms/_/restart vms/_/migrate vms/_/fork vms/_/snapshots
-operator POST vms/_/checkpoints vms/_/restore sandbox-environment
+operator POST vms/_/forks vms/_/checkpoints vms/_/restore sandbox-environment
 operator POST vms/_/console deployments/_/restart deployments/_/scale
 operator POST deployments/_/rollback volumes volumes/_/snapshots volumes/_/move
 operator POST buckets networks services ingresses functions/_/rollback

@@ -52,6 +52,16 @@ await_count back
 booted_with back "$count"
 blixard vm stop back --now
 
+step 'a name that two purged volumes had needs a choice'
+blixard volume create twice --size 1M
+blixard backup run copy
+blixard volume delete twice
+blixard volume create twice --size 2M
+blixard backup run copy
+blixard volume delete twice --purge
+blixard trash purge twice
+refuses 'choose one with --export: twice (as of' blixard backup restore twice --from-copy copy
+
 step 'the scrub reports damage'
 blixard cluster settings --scrub 1s
 find store -path '*/download.*/seg/*' -type f -delete

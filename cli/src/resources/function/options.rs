@@ -45,7 +45,7 @@ pub(crate) struct Build {
 }
 
 // The settings that apply to all versions.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct Policy {
     /// Instances to keep while the function is idle [default: 0]
     #[arg(long, alias = "min", value_name = "COUNT")]

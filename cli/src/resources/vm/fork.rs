@@ -65,7 +65,7 @@ impl Fork {
                 } else {
                     has_several_disks
                 }) {
-            true => Box::pin(self.fork_temporary_snapshot(context, &names)).await?,
+            true => Box::pin(self.fork_now(context, &names)).await?,
             false => {
                 self.create(context, &names, self.snapshot.as_deref())
                     .await?;
@@ -91,6 +91,26 @@ impl Fork {
         Ok(())
     }
 
+    async fn fork_now(&self, context: &Context, names: &[Name]) -> Ended {
+        let path = format!("/v1/vms/{}/forks", self.name);
+        let request = json!({"names": names, "with_memory": self.with_memory});
+        match wait::with_progress(
+            "forking",
+            context
+                .node
+                .ask_patiently::<Value>(Method::POST, &path, Some(&request)),
+        )
+        .await
+        {
+            Err(ClientError::Refused {
+                status: StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED,
+                ..
+            }) => self.fork_temporary_snapshot(context, names).await,
+            forked => Ok(forked.map(drop)?),
+        }
+    }
+
+    /// A node up to 0.4.0 leaves the temporary snapshot to its client.
     async fn fork_temporary_snapshot(&self, context: &Context, names: &[Name]) -> Ended {
         let name = format!("fork-{:.40}-{}", self.new.local(), std::process::id());
         match snapshot::create(context, &self.name, &name, self.with_memory).await {

@@ -40,6 +40,12 @@ pub(crate) struct Update {
 impl Update {
     pub(super) async fn run(&self, context: &Context) -> Ended {
         let context = &super::locate(context, &self.name).await?;
+        context
+            .read_modify_write(async |context, is_first| self.attempt(context, is_first).await)
+            .await
+    }
+
+    async fn attempt(&self, context: &Context, is_first: bool) -> Ended {
         let vm = super::look(context, &self.name, None).await?;
         let mut table = json!(vm.definition());
         // With the class in one key, a new class replaces all of it.
@@ -55,7 +61,7 @@ impl Update {
         let mut given = self.settings.table(&vm.name)?;
         if let Some(Value::String(image)) = given.as_object_mut().and_then(|it| it.remove("image"))
         {
-            if !self.dry_run {
+            if is_first && !self.dry_run {
                 self.settings.import_image(context).await?;
             }
             let image = Box::pin(with_version(context, image)).await;
@@ -69,9 +75,11 @@ impl Update {
         let mut options = ApplyRequest::default();
         (options.dry_run, options.restart) = (self.dry_run, self.restart);
         let manifest = Manifest::of_vm(self.settings.definition(table)?);
-        Box::pin(apply::reconcile(context, manifest, options, self.wait))
-            .await
-            .map(drop)
+        Box::pin(apply::reconcile_again(
+            context, manifest, options, self.wait, is_first,
+        ))
+        .await
+        .map(drop)
     }
 }
 

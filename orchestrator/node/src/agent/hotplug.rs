@@ -19,14 +19,16 @@ use super::StepError;
 use super::devices::{cloud_init_drive, disk_devices, guest_disks};
 use crate::guest::Guests;
 use crate::storage::Storage;
-use orchestrator_cluster::raft::Cluster;
-use orchestrator_state::{Entry, Grouping, LiveChange, State, Vm};
+use orchestrator_cluster::raft::{AskError, Cluster};
+use orchestrator_state::{Entry, Grouping, LiveChange, Refused, ResourceError, State, Vm};
 use orchestrator_vmm::{Hypervisor, HypervisorError, VmInstance, qemu};
 
 /// For an agent that is reconnecting, or a guest that has just booted.
 const AGENT_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Growing a filesystem is optional, so a guest without an agent delays it less.
 const OPTIONAL_AGENT_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Attempts to record a change while others keep changing the VM.
+const COMMITS_MAX: u32 = 20;
 
 pub struct Hotplug<'a, H, D> {
     pub cluster: &'a Cluster,
@@ -320,8 +322,26 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
         next: VmDefinition,
         request_id: Option<String>,
     ) -> Result<(), StepError> {
-        let change = self.redefinition(next);
-        Ok(self.cluster.submit(request_id, change).await.map(drop)?)
+        // Labels and other settings can change while the guest mounts or unmounts.
+        for attempt in 1.. {
+            let vm = self.vm()?;
+            let mut merged = vm.definition();
+            merged.spec.disks.clone_from(&next.spec.disks);
+            merged.settings.mounts.clone_from(&next.settings.mounts);
+            let cluster = self.cluster.unless_changed_since(Some(vm.changed));
+            match cluster
+                .submit(request_id.clone(), self.redefinition(merged))
+                .await
+            {
+                Err(AskError::Refused(Refused::Resource(ResourceError::Changed)))
+                    if attempt < COMMITS_MAX =>
+                {
+                    self.cluster.current().await?;
+                }
+                done => return Ok(done.map(drop)?),
+            }
+        }
+        unreachable!("the last attempt returns")
     }
 
     fn redefinition(&self, next: VmDefinition) -> LiveChange {

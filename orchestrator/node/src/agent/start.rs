@@ -32,6 +32,13 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             generation,
             status: Status::Runs,
         };
+        if vm.guest.arrival == Some(orchestrator_state::Arrival::Pending) {
+            self.commit(orchestrator_state::LiveChange::Rebooted {
+                vm: name.clone(),
+                generation,
+            })
+            .await?;
+        }
         let from_spare = match self.spares.take_claimed(name, generation) {
             Some(image) => self.start_spare(vm, &instance, &image, &mut trace).await?,
             None => false,

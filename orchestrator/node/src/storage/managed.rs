@@ -312,6 +312,26 @@ impl Storage {
     }
 }
 
+/// The ID of the server's process, if it was started with other store credentials than this process has. Only a restart gives
+/// it these.
+pub async fn with_stale_credentials(glidefs: &GlideFs) -> Option<i32> {
+    const NAMES: [&str; 4] = [
+        "AWS_ACCESS_KEY_ID",
+        "AWS_SECRET_ACCESS_KEY",
+        "AWS_SESSION_TOKEN",
+        "AWS_PROFILE",
+    ];
+    let stream = blixard_api::paths::connect(&glidefs.socket).await.ok()?;
+    let pid = stream.peer_cred().ok()?.pid()?;
+    let environment = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
+    let differs = |name: &&str| {
+        let mut entries = environment.split(|it| *it == 0);
+        let theirs = entries.find_map(|it| it.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
+        std::env::var_os(name).is_some_and(|ours| theirs != Some(ours.as_encoded_bytes()))
+    };
+    NAMES.iter().any(differs).then_some(pid)
+}
+
 async fn answers(glidefs: &GlideFs) -> bool {
     matches!(ask(glidefs).await, Some(Ok(_)))
 }

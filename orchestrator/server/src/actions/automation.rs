@@ -5,7 +5,7 @@ use axum::{Extension, Json};
 use blixard_api::access::AccessRole::{Admin, Operator, Viewer};
 use blixard_api::apply::{ApplyRequest, Outcome, REQUEST_BYTES_MAX};
 use blixard_api::definition::VmDefinition;
-use blixard_api::requests::{Options, Resource};
+use blixard_api::requests::{Options, Precondition, Resource};
 use blixard_api::resources::Done;
 use serde_json::Value;
 
@@ -23,7 +23,7 @@ const GITOPS: Scope = Object(Kind::Gitops);
 #[rustfmt::skip]
 pub(super) fn operations() -> Vec<Operation> {
     vec![
-        op("POST /v1/apply", Viewer, Namespace, "Apply resources; a viewer may only do a dry run", apply).takes(of::<ApplyRequest>).returns(list::<Outcome>).body_limit(REQUEST_BYTES_MAX),
+        op("POST /v1/apply", Viewer, Namespace, "Apply resources; a viewer may only do a dry run", apply).takes(of::<ApplyRequest>).query::<Precondition>().returns(list::<Outcome>).body_limit(REQUEST_BYTES_MAX),
         op("POST /v1/dry-run", Viewer, Namespace, "Check resources", dry_run).takes(list::<Resource>).returns(list::<Value>),
         op("POST /v1/validate", Viewer, Namespace, "Check VM definitions", validate).takes(list::<VmDefinition>).returns(list::<Value>),
         op("POST /v1/deployments/{name}/restart", Operator, DEPLOYMENT, "Replace all replicas", restart),
@@ -39,8 +39,10 @@ pub(super) fn operations() -> Vec<Operation> {
 async fn apply(
     node: State<Node>,
     caller: Extension<Caller>,
+    precondition: Query<Precondition>,
     body: Json<ApplyRequest>,
 ) -> Reply<Vec<Outcome>> {
+    let node = node.unless_changed_since(precondition.if_revision);
     to_completion(async move { node.apply(&caller, &body).await }).await
 }
 

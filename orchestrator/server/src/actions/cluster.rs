@@ -12,7 +12,7 @@ use blixard_api::kinds;
 use blixard_api::model::Name;
 use blixard_api::operations::{Diagnosis, StartTrace};
 use blixard_api::recovery::{ClusterRestored, RestoreCluster};
-use blixard_api::requests::{Drain, Invite, Options};
+use blixard_api::requests::{Drain, Invite, Options, Precondition};
 use blixard_api::resource::KindInfo;
 use blixard_api::resources::Done;
 use blixard_api::resources::{Event, Invitation, LastKnown};
@@ -40,7 +40,8 @@ pub(super) fn operations() -> Vec<Operation> {
         op("POST /v1/rotate-ca", Admin, Cluster, "Replace the cluster's CA", rotate_ca),
         op("POST /v1/restore", Admin, Cluster, "Restore the state from the store", restore).takes(of::<RestoreCluster>).returns(of::<ClusterRestored>),
         op("GET /v1/settings", Viewer, Namespace, "Show the cluster's settings", settings).returns(of::<ClusterSettings>),
-        op("PUT /v1/settings", Admin, Cluster, "Replace the cluster's settings", put_settings).takes(of::<ClusterSettings>),
+        op("PUT /v1/settings", Admin, Cluster, "Replace the cluster's settings", put_settings).takes(of::<ClusterSettings>).query::<Precondition>(),
+        op("GET /v1/revision", Viewer, Namespace, "Show the revision of the cluster state", revision),
         op("GET /v1/last-known", Viewer, Diagnostics, "Read this node's last known state", last_known).returns(of::<LastKnown>),
         op("GET /v1/doctor", Viewer, Diagnostics, "Check the cluster and its nodes", doctor).lists::<Diagnosis>(),
         op("GET /v1/starts", Viewer, Cluster, "List where the time of recent starts went, newest first", starts).lists::<StartTrace>(),
@@ -113,10 +114,20 @@ async fn put_settings(
     node: State<Node>,
     caller: Extension<Caller>,
     options: Query<Options>,
+    precondition: Query<Precondition>,
     body: Json<ClusterSettings>,
 ) -> Reply<Done> {
+    let node = node.unless_changed_since(precondition.if_revision);
     refuse_namespace(&caller)?;
     node.put_settings(body.0, &options).await.map(Json)
+}
+
+async fn revision(node: State<Node>) -> Reply<Done> {
+    node.read(|state| Done {
+        revision: state.revision,
+    })
+    .await
+    .map(Json)
 }
 
 async fn last_known(node: State<Node>, caller: Extension<Caller>) -> Reply<LastKnown> {

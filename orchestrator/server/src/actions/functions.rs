@@ -9,7 +9,7 @@ use blixard_api::access::AccessRole::{Operator, Viewer};
 use blixard_api::function::{FunctionDetails, FunctionSpec, LogRecord, SecretValue, Weights};
 use blixard_api::kinds;
 use blixard_api::model::Name;
-use blixard_api::requests::Options;
+use blixard_api::requests::{Options, Precondition};
 use blixard_api::resources::Done;
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ struct Flags {
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         op("GET /v1/function-deploy", Operator, Namespace, "Upload a function", deploy).sends(Output::Upgrade).unaudited(),
-        op("PUT /v1/functions", Operator, Namespace, "Change scaling and triggers", configure).takes(of::<FunctionSpec>),
+        op("PUT /v1/functions", Operator, Namespace, "Change scaling and triggers", configure).takes(of::<FunctionSpec>).query::<Precondition>(),
         op("PUT /v1/functions/{name}/aliases/{alias}", Operator, FUNCTION, "Set an alias", set_alias).takes(of::<BTreeMap<String, u32>>),
         op("POST /v1/functions/{name}/rollback", Operator, FUNCTION, "Return to the previous version", roll_back),
         op("GET /v1/functions/{name}/details", Viewer, FUNCTION, "Get its URL and snapshot modes", details).returns(of::<FunctionDetails>),
@@ -52,8 +52,10 @@ async fn configure(
     node: State<Node>,
     caller: Extension<Caller>,
     options: Query<Options>,
+    precondition: Query<Precondition>,
     body: Json<FunctionSpec>,
 ) -> Reply<Done> {
+    let node = node.unless_changed_since(precondition.if_revision);
     // This never creates a function, so the name is looked up like one in a path.
     let found = node.locate(&caller, Kind::Function, &body.name).await?;
     let owner = node

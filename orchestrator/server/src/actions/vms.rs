@@ -13,7 +13,9 @@ use blixard_api::model::Name;
 use blixard_api::operations::VmWarmth;
 use blixard_api::recovery::Purge;
 use blixard_api::recovery::VmRestored;
-use blixard_api::requests::{Fork, Migrate, Options, Restart, SetState, TakeSnapshot};
+use blixard_api::requests::{
+    Fork, Forks, Migrate, Options, Precondition, Restart, SetState, TakeSnapshot,
+};
 use blixard_api::resources::Done;
 use blixard_api::resources::{PlanDetails, Snapshot, VmActivity, Wanted, WhyNot};
 use serde_json::Value;
@@ -40,13 +42,14 @@ struct Watch {
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         op("GET /v1/vms/{name}", Viewer, VM, "Show a VM, or wait for its next change", show).returns(of::<VmStatus>).query::<Watch>(),
-        op("PUT /v1/vms/{name}", Operator, VM, "Change a stopped VM", update).takes(of::<VmDefinition>),
+        op("PUT /v1/vms/{name}", Operator, VM, "Change a stopped VM", update).takes(of::<VmDefinition>).query::<Precondition>(),
         op("POST /v1/vms/{name}/want", Operator, VM, "Start, stop, sleep, suspend or delete a VM", set_state).takes(of::<SetState>).query::<Purge>(),
-        op("POST /v1/vms/{name}/restart", Operator, VM, "Restart a VM", restart).takes(of::<Restart>),
+        op("POST /v1/vms/{name}/restart", Operator, VM, "Restart a VM", restart).takes(of::<Restart>).query::<Precondition>(),
         op("POST /v1/vms/{name}/migrate", Operator, VM, "Migrate a VM", migrate).takes(of::<Migrate>),
         op("DELETE /v1/vms/{name}/migrate", Operator, VM, "Cancel a migration", cancel_migration),
         op("POST /v1/vms/{name}/failover", Operator, VM, "Move a VM off a lost or broken node", fail_over).takes(of::<FailOver>),
         op("POST /v1/vms/{name}/fork", Operator, VM, "Fork a VM", fork).takes(of::<Fork>),
+        op("POST /v1/vms/{name}/forks", Operator, VM, "Fork a VM several times, or with the memory of a running one", fork_now).takes(of::<Forks>),
         op("GET /v1/vms/{name}/snapshots", Viewer, VM, "List a VM's snapshots", list_snapshots).lists::<Snapshot>(),
         op("POST /v1/vms/{name}/snapshots", Operator, VM, "Snapshot a VM", take_snapshot).takes(of::<TakeSnapshot>).returns(of::<TakeSnapshot>),
         op("DELETE /v1/vms/{name}/snapshots/{snapshot}", Operator, VM, "Delete a snapshot", delete_snapshot).returns(of::<Value>),
@@ -77,8 +80,10 @@ async fn update(
     caller: Extension<Caller>,
     Extension(Key(key)): Extension<Key>,
     options: Query<Options>,
+    precondition: Query<Precondition>,
     body: Json<VmDefinition>,
 ) -> Reply<Done> {
+    let node = State(*node.unless_changed_since(precondition.if_revision));
     let definition = node
         .admit_spec::<kinds::Vm>(&beside(&node, &caller, &key), body.0, None)
         .await?;
@@ -103,8 +108,10 @@ async fn restart(
     caller: Extension<Caller>,
     Extension(Key(key)): Extension<Key>,
     options: Query<Options>,
+    precondition: Query<Precondition>,
     Json(mut body): Json<Restart>,
 ) -> Reply<Done> {
+    let node = State(*node.unless_changed_since(precondition.if_revision));
     if let Some(next) = body.next.take() {
         body.next = Some(Box::new(
             node.admit_spec::<kinds::Vm>(&beside(&node, &caller, &key), *next, None)
@@ -163,6 +170,17 @@ async fn fork(
             .await?;
     }
     node.fork(&key, body, &options).await.map(Json)
+}
+
+async fn fork_now(
+    node: State<Node>,
+    caller: Extension<Caller>,
+    Extension(Key(key)): Extension<Key>,
+    Json(body): Json<Forks>,
+) -> Reply<Done> {
+    Box::pin(node.fork_now(&beside(&node, &caller, &key), &key, body))
+        .await
+        .map(Json)
 }
 
 async fn list_checkpoints(

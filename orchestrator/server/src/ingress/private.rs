@@ -42,6 +42,7 @@ async fn serve(node: Node, endpoint: FunctionEndpoint) {
     };
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let ingress = Arc::new(Ingress {
+        crowded: tokio::sync::Notify::new(),
         node,
         port: NonZeroU16::MIN,
         tls: None,

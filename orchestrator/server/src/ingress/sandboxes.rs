@@ -19,6 +19,7 @@ pub async fn serve_sandboxes(node: &Node, config: &SandboxConfig) -> io::Result<
         .as_ref()
         .zip(config.key_file.as_ref());
     let ingress = Arc::new(Ingress {
+        crowded: tokio::sync::Notify::new(),
         node: node.clone(),
         port: NonZeroU16::MIN,
         tls: files.map(|it| remote::acceptor(it.0, it.1)).transpose()?,

@@ -2,7 +2,10 @@
 //!
 //! Most operations hold a lock in the cluster state, so the caller must not cancel them.
 
+use std::time::Duration;
+
 use blixard_api::definition::VmDefinition;
+use blixard_api::error::ErrorCode;
 use blixard_api::image::Part;
 use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::requests::{Options, Restart};
@@ -10,7 +13,9 @@ use blixard_api::resources::Snapshot;
 use blixard_api::storage::{Backing, VolumeSpec};
 use blixard_api::volume::{SnapshotAction, VolumePatch, VolumeStatus};
 
+use hyper::StatusCode;
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use crate::peer::Peer;
 use crate::{ApiError, Node, Result};
@@ -23,6 +28,9 @@ use orchestrator_state::{
     Access, ArchiveChange, Change, Done, Kind, Refused, ResourceError, State, UsageChange, Vm,
     VolumeChange, VolumeOutcome,
 };
+
+const CONCURRENT_WAIT_MAX: Duration = Duration::from_secs(20);
+const CONCURRENT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Node {
     /// Adopts an export of this name, which may be left from an interrupted attempt.
@@ -130,10 +138,34 @@ impl Node {
             .await
     }
 
+    /// Starts again if the volume's VM is changed meanwhile.
     pub async fn update_volume(
         &self,
         name: &Name,
         update: VolumePatch,
+        options: &Options,
+    ) -> Result<Done> {
+        let deadline = Instant::now() + CONCURRENT_WAIT_MAX;
+        loop {
+            let node = self.unless_changed_since(Some(self.read(|state| state.revision).await?));
+            match Box::pin(node.try_update_volume(name, &update, options)).await {
+                Err(error)
+                    if error.code == ErrorCode::ConcurrentChange && Instant::now() < deadline =>
+                {
+                    sleep(CONCURRENT_RETRY_INTERVAL).await;
+                }
+                Err(error) if error.status == StatusCode::PRECONDITION_FAILED => {
+                    return Err(ResourceError::Outdated.into());
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn try_update_volume(
+        &self,
+        name: &Name,
+        update: &VolumePatch,
         options: &Options,
     ) -> Result<Done> {
         if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
@@ -167,7 +199,7 @@ impl Node {
                 return self.locked(name, Access::Detached, options, grow).await;
             }
         };
-        let next = Box::new(with_volume(&vm, &volume, disk, &update)?);
+        let next = Box::new(with_volume(&vm, &volume, disk, update)?);
         self.record_older_snapshots(&next.spec).await?;
         match (
             vm.definition() != *next && (vm.placement.is_some() || vm.memory.is_some()),
@@ -187,7 +219,7 @@ impl Node {
                 .await
             }
             (true, false) => {
-                self.change_live_disk(&vm, *next, name, &update, options)
+                self.change_live_disk(&vm, *next, name, update, options)
                     .await
             }
             // An earlier attempt may have changed only the cluster state.
@@ -197,7 +229,7 @@ impl Node {
                     .known()
                     .look(|state| hotplug::obstacle(state, &vm, &next, name).is_none()) =>
             {
-                self.change_live_disk(&vm, *next, name, &update, options)
+                self.change_live_disk(&vm, *next, name, update, options)
                     .await
             }
             (false, _) => {
@@ -399,7 +431,7 @@ impl Node {
         let (node, volume) = (self.cluster.me, name.clone());
         let lock = |token| {
             Change::Volume(VolumeChange::Lock {
-                name: volume,
+                name: volume.clone(),
                 node,
                 token,
                 access,

@@ -40,6 +40,7 @@ pub(super) fn plan<'a>(planner: &Planner<'a>) -> (Vec<Step<'a>>, Vec<(Kind, Name
                 keeps_any |= exists && kind.info().is_pruned;
                 outcome.action = Action::Keep;
                 steps.extend(is_pruned.then_some(Step {
+                    is_stale: false,
                     outcome,
                     write: None,
                 }));
@@ -99,6 +100,7 @@ fn delete<'a>(
             .await?)
     };
     Step {
+        is_stale: false,
         outcome,
         write: Some(Box::pin(write)),
     }

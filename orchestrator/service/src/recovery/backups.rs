@@ -96,10 +96,10 @@ impl<B: Backend, D: Storage> Backups<B, D> {
         };
         let (policy, (run, is_recorded)) = (&status.policy, self.begin(&status).await?);
         let (snapshots, mut errors) = self.take_all(policy, &run.snapshot).await?;
-        let mut copied_bytes = 0;
+        let mut copied = None;
         if let Some(target) = &policy.copy_to {
             match self.copy(policy, target).await? {
-                Ok(bytes) => copied_bytes = bytes,
+                Ok(bytes) => copied = Some(bytes),
                 Err(error) => errors.push(error.message),
             }
         }
@@ -110,11 +110,16 @@ impl<B: Backend, D: Storage> Backups<B, D> {
             started_ms: run.started_ms,
             handled: run.handled,
             snapshots,
-            copied_bytes,
+            copied_bytes: copied.unwrap_or(0),
             error: summarize(&errors),
         };
-        self.finish(policy, is_recorded.then_some(run.id), result, is_counted)
-            .await
+        self.finish(
+            policy,
+            is_recorded.then_some(run.id),
+            result,
+            (is_counted, copied.is_some()),
+        )
+        .await
     }
 
     /// Also returns whether the run is recorded. During an upgrade it is not, because older nodes could not read the record.
@@ -254,7 +259,7 @@ impl<B: Backend, D: Storage> Backups<B, D> {
         policy: &BackupPolicy,
         id: Option<u64>,
         result: BackupRun,
-        is_counted: bool,
+        (is_counted, is_copied): (bool, bool),
     ) -> Result<()> {
         let left_out = match policy.copy_to {
             Some(_) => self
@@ -270,6 +275,7 @@ impl<B: Backend, D: Storage> Backups<B, D> {
                 id,
                 result,
                 is_counted,
+                is_copied,
                 left_out,
             })
             .into()

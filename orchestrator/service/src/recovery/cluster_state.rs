@@ -33,7 +33,7 @@ const SNAPSHOTS_KEPT: usize = 3;
 const LISTS_MAX: usize = 32;
 const VOLUME_GB: f64 = 4.0;
 const SECTOR_BYTES: u64 = 512;
-const FENCED: &str = ".fenced";
+pub(super) const FENCED: &str = ".fenced";
 const PING: &str = ".ping";
 /// Long enough for a leader to look twice, with an election in between.
 const PING_WAIT: Duration = Duration::from_secs(25);
@@ -56,7 +56,7 @@ impl Node {
     /// A store inside the data directory would be lost with the state, and gets no backup.
     pub async fn keep_state_backed_up(&self) {
         let (mut saved, mut due) = (0, Instant::now());
-        let is_shared = self.config.glidefs.store.is_some() || self.config.glidefs.api.is_some();
+        let (is_shared, mut is_marked) = (self.has_shared_store(), false);
         loop {
             sleep(INTERVAL).await;
             let (revision, is_needed) = self.cluster.known().look(|it| {
@@ -79,6 +79,7 @@ impl Node {
                     let started = Instant::now();
                     saved = self.back_up_state().await?;
                     due = started + (started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
+                    is_marked = is_marked || self.mark_store().await?;
                 }
                 Ok(())
             }
@@ -134,7 +135,7 @@ impl Node {
         Ok(is_fenced)
     }
 
-    async fn cluster_id(&self) -> Result<Name> {
+    pub(super) async fn cluster_id(&self) -> Result<Name> {
         loop {
             if let Some(id) = self
                 .read(|state| state.automation.cluster_id.clone())
@@ -485,7 +486,7 @@ impl Node {
             .ok_or_else(|| unreadable(&"its schema is newer"))
     }
 
-    async fn create_state_volume(&self, name: &Name) -> Result<()> {
+    pub(super) async fn create_state_volume(&self, name: &Name) -> Result<()> {
         Ok(self
             .disks
             .make(&DiskSpec {

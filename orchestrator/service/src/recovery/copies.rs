@@ -2,6 +2,7 @@
 //!
 //! A restore downloads each disk to a temporary volume and forks that, like a snapshot in the first store.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_api::kinds;
@@ -98,7 +99,12 @@ impl Node {
         {
             return Ok(restored);
         }
-        let (key, export) = self.read(|state| keys_of(state, caller, &wanted)).await??;
+        let (key, volume, export) = self.read(|state| keys_of(state, caller, &wanted)).await??;
+        let export = match export {
+            Some(export) => export,
+            None => self.only_export(&wanted.from_copy, &volume).await?,
+        };
+
         let source = match &wanted.snapshot {
             Some(snapshot) => format!("{export}@{snapshot}"),
             None => export.to_string(),
@@ -121,6 +127,42 @@ impl Node {
         .await;
         recorder.undo().await;
         outcome.map(|_| restored)
+    }
+
+    /// The export of a volume that the cluster has forgotten. Each volume that had its name may have had another one.
+    async fn only_export(&self, policy: &Name, volume: &Name) -> Result<Name> {
+        let target = self.read(|state| second_store(state, policy)).await??;
+        let mut list = self.glidefs("restore");
+        list.arg(format!("--from={target}")).arg("--list");
+        let listed = program::run(&mut list, "", COPY_WAIT_MAX)
+            .await
+            .map_err(ApiError::conflict)?;
+        let mut exports: BTreeMap<ExportName, String> =
+            serde_json::from_str(&listed).map_err(ApiError::internal)?;
+        exports.retain(|export, _| {
+            let number = export
+                .as_str()
+                .rsplit_once('.')
+                .and_then(|(_, number)| number.parse().ok());
+            **export == number.map_or_else(|| volume.as_export(), |it| volume.numbered(it))
+        });
+        match Vec::from_iter(&exports)[..] {
+            [] => Err(ApiError::not_found(format!(
+                "the copy has no `{volume}`; check the name, and how long the copy keeps deleted data"
+            ))),
+            [(export, _)] => Ok(Name::clone(export)),
+            _ => {
+                let all = Vec::from_iter(
+                    exports
+                        .iter()
+                        .map(|(export, time)| format!("{} (as of {time})", export.as_str())),
+                );
+                Err(ApiError::conflict(format!(
+                    "the copy has several volumes that were named `{volume}`; choose one with --export: {}",
+                    all.join(", ")
+                )))
+            }
+        }
     }
 
     /// Replaces each source that is a snapshot by a download. The others are live volumes, which the backup left out.
@@ -211,18 +253,23 @@ fn second_store(state: &State, policy: &Name) -> Result<String> {
     })
 }
 
-/// The key of the new volume, and the export to restore. A name with a dot is that of an export already.
-fn keys_of(state: &State, caller: &Caller, wanted: &RestoreVolume) -> Result<(Name, Name)> {
+/// The keys of the new volume and of the old one, and the old one's export if it is known.
+fn keys_of(
+    state: &State,
+    caller: &Caller,
+    wanted: &RestoreVolume,
+) -> Result<(Name, Name, Option<Name>)> {
     let key = caller.key(state, Link::Defines, Kind::Volume, &wanted.name)?;
     if state.exists(Kind::Volume, &key) {
         return Err(ResourceError::RestoreNameTaken(Kind::Volume, key).into());
     }
-    if wanted.volume.as_str().contains('.') {
-        return Ok((key, Name::clone(&wanted.volume)));
-    }
     let volume = caller.key(state, Link::Uses, Kind::Volume, &wanted.volume)?;
-    let deleted = state
-        .deleted_disk(&volume, &state.home(Kind::Volume, &key))
-        .filter(|_| !state.exists(Kind::Volume, &volume));
-    Ok((key, state.export(deleted.as_ref().unwrap_or(&volume))))
+    let live = state.exists(Kind::Volume, &volume).then(|| volume.clone());
+    let known = live.or_else(|| state.deleted_disk(&volume, &state.home(Kind::Volume, &key)));
+    let export = wanted
+        .export
+        .as_deref()
+        .cloned()
+        .or(known.map(|it| state.export(&it)));
+    Ok((key, volume, export))
 }

@@ -55,11 +55,12 @@ impl Node {
                     .damaged
                     .iter()
                     .filter(|(state, _)| !reported.contains(*state));
-                for (damaged, cause) in found.take(EVENTS_MAX) {
-                    let (about, what) = self
-                        .cluster
+                let events = found.take(EVENTS_MAX).map(|(damaged, cause)| {
+                    self.cluster
                         .known()
-                        .look(|state| event(state, damaged, cause));
+                        .look(|state| event(state, damaged, cause))
+                });
+                for (about, what) in BTreeSet::from_iter(events) {
                     self.cluster.warn(&about, what).await;
                 }
                 reported = status.damaged.into_keys().collect();

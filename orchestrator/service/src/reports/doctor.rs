@@ -145,6 +145,10 @@ impl Node {
             Severity::Warning,
             "the last one failed; see blixardd's log",
         );
+        let stale = orchestrator_node::storage::with_stale_credentials(&self.disks)
+            .await
+            .filter(|_| glidefs.api.is_none());
+        report.check("store credentials", stale.is_none(), Severity::Warning, format!("GlideFS still has the access key of an earlier environment; before you revoke that key, run `kill {}` on the node, and blixardd restarts GlideFS with the new one", stale.unwrap_or(0)));
         self.check_installation(&mut report);
         self.check_host_limits(&mut report);
         report.all

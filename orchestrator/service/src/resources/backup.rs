@@ -24,6 +24,7 @@ impl Rules for kinds::Backup {
             let mut status = PolicyStatus::from(it.clone());
             status.left_out = state.archive.left_out.get(key).cloned().unwrap_or_default();
             status.keep_deleted_days = state.archive.keep_deleted_days.get(key).copied();
+            status.copied_ms = state.archive.copied.get(key).map(|it| it.at_ms);
             status
         }))
     }

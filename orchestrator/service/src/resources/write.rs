@@ -60,6 +60,9 @@ impl Node {
                     spec,
                 ))
             };
+            if matches!(K::KIND, Kind::Vm | Kind::Volume | Kind::Deployment) {
+                self.check_owns_store().await?;
+            }
             let mut checked = self.read(check).await??;
             if self.adopt(caller, &checked.0, &checked.1).await? {
                 checked = self.read(check).await??;

@@ -2,7 +2,7 @@
 
 use blixard_api::definition::VmDefinition;
 use blixard_api::model::Name;
-use blixard_api::requests::{Options, TakeSnapshot};
+use blixard_api::requests::Options;
 use futures_util::future::join_all;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{sandbox_id, templates};
 use crate::{ApiError, Caller, Node, Result, random_token};
 use orchestrator_node::operations::{Fork, Recorder, Task};
-use orchestrator_state::{OperationKind, Phase, Role, Sandbox, Template, Vm, Wanted};
+use orchestrator_state::{Phase, Role, Sandbox, Template, Vm, Wanted};
 
 const FORKS_MAX: u32 = 100;
 
@@ -55,7 +55,7 @@ impl Node {
         if !(1..=FORKS_MAX).contains(&count) {
             return Err(ApiError::invalid("`count` must be from 1 to 100"));
         }
-        let (snapshot, recorder) = self.take_temporary_snapshot(source, true).await?;
+        let (snapshot, recorder) = self.snapshot_for_forks(source, true).await?;
         let snapshot = &snapshot;
         let forks = (0..count).map(|_| async move {
             let (id, secret) = (sandbox_id(None), random_token()?);
@@ -99,7 +99,7 @@ impl Node {
             ..Template::default()
         };
 
-        let (snapshot, recorder) = self.take_temporary_snapshot(source, has_memory).await?;
+        let (snapshot, recorder) = self.snapshot_for_forks(source, has_memory).await?;
         let snapshot = &snapshot;
         let offshoot = Offshoot::new(
             source,
@@ -154,13 +154,7 @@ impl Node {
             .map(drop)
     }
 
-    /// The snapshot is deleted when the recorder is dropped. It does not count toward the quota, because its forks do.
-    async fn take_temporary_snapshot(
-        &self,
-        vm: &Vm,
-        has_memory: bool,
-    ) -> Result<(String, Recorder)> {
-        let (key, options) = (&vm.spec.name, &Options::default());
+    async fn snapshot_for_forks(&self, vm: &Vm, has_memory: bool) -> Result<(String, Recorder)> {
         // Its copy would look like the volume, but be deleted with the new sandbox.
         if let Some(volume) = vm
             .guest
@@ -174,55 +168,10 @@ impl Node {
                 volume.local()
             )));
         }
-        let request = TakeSnapshot {
-            name: format!("fork-{}", &random_token()?[..16]),
-        };
-        self.wait_for_vm(key, |it| {
-            !matches!(it.phase, Phase::Starting | Phase::Stopping) && it.moving.is_none()
-        })
-        .await?;
-        let mut recorder = self.operations.recorder(&self.cluster);
-        let volumes = vm
-            .spec
-            .disks
-            .iter()
-            .map(|it| it.name.clone())
-            .chain(has_memory.then(|| key.of_memory()));
-        recorder
-            .begin(OperationKind::TemporarySnapshot {
-                vm: key.clone(),
-                name: request.name.clone(),
-                volumes: volumes.map(Into::into).collect(),
-            })
-            .await?;
-        let taken = match has_memory && matches!(vm.wanted, Wanted::Running | Wanted::Suspended) {
-            true => {
-                self.checkpoint_vm(&uncounted(), key, request, options)
-                    .await?
-            }
-            false => {
-                self.snapshot_vm(&uncounted(), key, request, options)
-                    .await?
-            }
-        };
-        Ok((taken.name, recorder))
-    }
-
-    /// After a failure, the agent retries.
-    async fn delete_temporary_snapshot(&self, vm: &Vm, snapshot: &str, mut recorder: Recorder) {
-        if self
-            .delete_vm_snapshot(&uncounted(), &vm.spec.name, snapshot, &Options::default())
-            .await
-            .is_ok()
-        {
-            recorder.finish(None, Vec::new()).await.ok();
-        }
-    }
-}
-
-fn uncounted() -> Caller {
-    Caller {
-        is_peer: true,
-        ..Caller::local()
+        self.take_temporary_snapshot(
+            vm,
+            has_memory && matches!(vm.wanted, Wanted::Running | Wanted::Suspended),
+        )
+        .await
     }
 }

@@ -56,6 +56,7 @@ impl<K: Rules> Suite<K> {
             suite.namespaces_are_apart().await;
         }
         suite.update_shows().await;
+        suite.stale_update_is_refused().await;
         suite.pages_cover_the_list().await;
         suite.delete_removes_only_its_own().await;
     }
@@ -210,6 +211,23 @@ impl<K: Rules> Suite<K> {
         self.write("shop", 1).await;
         assert_eq!(self.read("shop").await == before, K::KIND == Kind::Secret);
         assert_eq!(self.read("lab").await == theirs, K::INFO.is_namespaced);
+    }
+
+    async fn stale_update_is_refused(&self) {
+        // No client reads a secret or a token to write it back.
+        if EXTERNAL.contains(&K::KIND) || [Kind::Secret, Kind::Token].contains(&K::KIND) {
+            return;
+        }
+        let revision = self.0.get("shop", "revision").await["revision"].take();
+        let put = format!("{}&if_revision={revision}", Self::line("shop", "PUT", ""));
+        // A change to another resource is no conflict.
+        self.0.ok("lab POST services", service("other")).await;
+        self.0.ok(&put, Self::spec("shop", 0)).await;
+        let written = self.read("shop").await;
+        self.0
+            .refuses("concurrent_change", &put, Self::spec("shop", 1))
+            .await;
+        assert_eq!(self.read("shop").await, written);
     }
 
     async fn pages_cover_the_list(&self) {

@@ -144,3 +144,21 @@ async fn a_team_cannot_take_what_the_nodes_or_other_teams_need() {
         .await;
     assert_eq!(column(&plan, "code")[498..], ["-", "limit_reached"]);
 }
+
+#[tokio::test]
+async fn a_host_belongs_to_one_namespace_on_every_port() {
+    let api = Api::start(SCHEMA).await;
+    for team in ["shop", "lab"] {
+        api.ok(&format!("{team} POST services"), service("web"))
+            .await;
+    }
+    let route = |host| json!({"name": "site", "service": "web", "host": host});
+    let other_port = with(route("shop.test"), &json!({"listen": 8443}));
+    api.ok("admin POST ingresses?namespace=shop", other_port)
+        .await;
+    let taken = api.send("lab POST ingresses", route("shop.test")).await.1;
+    assert!(taken["error"]["message"].is_string(), "{taken}");
+    api.ok("lab POST ingresses", route("lab.test")).await;
+    let own = with(route("shop.test"), &json!({"name": "plain"}));
+    api.ok("shop POST ingresses", own).await;
+}

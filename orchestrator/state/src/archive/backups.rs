@@ -123,7 +123,13 @@ impl State {
         let mut ours = snapshots;
         ours.retain(|it| policy_of(it) == Some(policy.as_str()));
         ours.truncate(ours.len().saturating_sub(keep.into()));
-        ours.retain(|it| !is_pinned(it));
+        // While copies fail, the last backup that the second store has stays listed, unless its disk is deleted.
+        let copied = self
+            .archive
+            .copied
+            .get(policy)
+            .filter(|it| it.is_behind && self.archive.disk(disk).is_none());
+        ours.retain(|name| !is_pinned(name) && copied.is_none_or(|it| it.snapshot != *name));
         ours
     }
 

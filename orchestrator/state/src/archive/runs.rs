@@ -28,6 +28,7 @@ pub enum RunChange {
         id: u64,
         result: BackupRun,
         is_counted: bool,
+        is_copied: bool,
         left_out: Vec<String>,
     },
 }
@@ -40,6 +41,15 @@ pub struct RecordedRun {
     pub started_ms: u64,
     /// The last request for a run before it started.
     pub handled: u64,
+}
+
+/// A policy's last run whose copy was complete.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Copied {
+    pub(super) snapshot: String,
+    pub at_ms: u64,
+    /// A later copy has failed.
+    pub(super) is_behind: bool,
 }
 
 impl Archive {
@@ -82,14 +92,24 @@ impl State {
                 id,
                 result,
                 is_counted,
+                is_copied,
                 left_out,
             } => {
-                self.archive
-                    .runs
-                    .get(policy)
-                    .filter(|it| it.id == *id)
-                    .ok_or(ResourceError::Outdated)?;
+                let run = self.archive.runs.get(policy).filter(|it| it.id == *id);
+                let snapshot = run.ok_or(ResourceError::Outdated)?.snapshot.clone();
                 self.archive.runs.remove(policy);
+                if *is_copied {
+                    self.archive.copied.insert(
+                        policy.clone(),
+                        Copied {
+                            snapshot,
+                            at_ms,
+                            is_behind: false,
+                        },
+                    );
+                } else if let Some(copied) = self.archive.copied.get_mut(policy) {
+                    copied.is_behind = true;
+                }
                 self.archive.end_run(policy, *is_counted, left_out);
                 self.record_backup_run(policy.clone(), result.clone(), at_ms)?;
             }

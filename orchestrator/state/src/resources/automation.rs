@@ -86,6 +86,9 @@ impl State {
             let days = self.archive.keep_deleted_days.entry(policy.name.clone());
             days.or_insert(KEEP_DELETED_DAYS);
         }
+        if earlier.is_some_and(|it| it.policy.copy_to != policy.copy_to) {
+            self.archive.copied.remove(&policy.name);
+        }
         let status = BackupStatus {
             name: policy.name.clone(),
             last_success_ms: earlier.and_then(|it| it.last_success_ms),
@@ -170,6 +173,7 @@ impl State {
                 self.archive.left_out.remove(&name);
                 self.archive.runs.remove(&name);
                 self.archive.keep_deleted_days.remove(&name);
+                self.archive.copied.remove(&name);
                 drop(backups.remove(&name).ok_or(missing(kind, name))?);
             }
             AutomationChange::Identify(id) => _ = automation.cluster_id.get_or_insert(id),

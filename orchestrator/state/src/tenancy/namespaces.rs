@@ -73,7 +73,14 @@ impl State {
         let covers = |a: &IngressSpec, b: &IngressSpec| {
             a.host_rank(b.host.as_deref().unwrap_or_default()).is_some()
         };
-        a.port() == b.port()
+        // A route without a host serves only its own port.
+        let is_on_all_ports = self.schema >= 13 && a.host.is_some() && b.host.is_some();
+        // Routes from before schema 13 may share a host on two ports, and can still be updated.
+        let is_unchanged = self
+            .ingresses
+            .get(&b.name)
+            .is_some_and(|it| (it.port(), &it.host) == (b.port(), &b.host));
+        (a.port() == b.port() || is_on_all_ports && !is_unchanged)
             && (covers(a, b) || covers(b, a))
             && self.namespace_of(Kind::Ingress, &a.name)
                 != self.namespace_of(Kind::Ingress, &b.name)

@@ -31,6 +31,8 @@ pub struct Guest {
     /// The nodes that the VM has migrated from, newest first. They keep translating its older outbound connections.
     pub earlier_nodes: Vec<NodeId>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub arrival: Option<crate::Arrival>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub deployment: Option<Name>,
     /// When its deployment took it out of service.
     #[serde(skip_serializing_if = "Option::is_none")]

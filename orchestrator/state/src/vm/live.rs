@@ -35,6 +35,8 @@ pub enum LiveChange {
     },
     /// The nodes that could not load the VM's memory may have recovered.
     RetryNodes { vm: Name, generation: Generation },
+    /// The guest did not continue after the handover of its migration, and is about to boot.
+    Rebooted { vm: Name, generation: Generation },
     /// How much disk data the target of a migration has cached.
     Warmed {
         vm: Name,
@@ -64,6 +66,7 @@ impl LiveChange {
             | Self::MountError { vm, .. }
             | Self::Grouping { vm, .. }
             | Self::Warmed { vm, .. }
+            | Self::Rebooted { vm, .. }
             | Self::RetryNodes { vm, .. } => vm,
             Self::Disks { vm, .. } => &vm.spec.name,
         }
@@ -84,12 +87,15 @@ impl State {
         | LiveChange::MountError { generation, .. }
         | LiveChange::Grouping { generation, .. }
         | LiveChange::Warmed { generation, .. }
+        | LiveChange::Rebooted { generation, .. }
         | LiveChange::RetryNodes { generation, .. }
         | LiveChange::Disks { generation, .. }) = change;
         let name = change.vm();
         let may_be_starting = matches!(
             change,
-            LiveChange::Grouping { .. } | LiveChange::RetryNodes { .. }
+            LiveChange::Grouping { .. }
+                | LiveChange::RetryNodes { .. }
+                | LiveChange::Rebooted { .. }
         );
         let vm = self
             .vms
@@ -126,6 +132,11 @@ impl State {
                 Ok(())
             }
             LiveChange::RetryNodes { .. } => self.vm(name).map(|it| it.unfit.clear()),
+            LiveChange::Rebooted { .. } => {
+                self.vm(name)?.guest.arrival = Some(crate::Arrival::Rebooted(*generation));
+                self.event(name, at_ms, "the migration failed after the handover, so the VM reboots and loses its memory".to_owned());
+                Ok(())
+            }
             LiveChange::Warmed { bytes, .. } => {
                 self.vm(name).map(|it| it.guest.warmed_bytes = Some(*bytes))
             }

@@ -82,6 +82,7 @@ impl State {
                 vm.last_node = vm.placement.map(|it| it.node);
                 vm.placement = Some(moves.to);
                 vm.guest.record_migration(vm.last_node);
+                vm.guest.arrival = (schema >= 13).then_some(Arrival::Pending);
                 vm.handle(VmEvent::HandedOver, schema);
                 "handed over to the target node".to_owned()
             }
@@ -95,6 +96,15 @@ impl State {
         self.event(name, at_ms, what);
         Ok(())
     }
+}
+
+/// What became of a guest after the handover of its migration. One that has continued has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Arrival {
+    Pending,
+    /// It was booted, with this generation.
+    Rebooted(Generation),
 }
 
 impl Vm {

@@ -71,6 +71,11 @@ pub enum Change {
     Usage(UsageChange),
     /// A client is about to delete the resource with this key.
     Deleting(Kind, Name),
+    /// See [`Self::unless_changed_since`].
+    Conditional {
+        revision: u64,
+        change: Box<Self>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -98,6 +98,8 @@ pub enum ResourceError {
     Deploying(Name),
     #[error("the cluster changed concurrently; try again")]
     Outdated,
+    #[error("it was changed or deleted after it was read; read it again, and repeat the change")]
+    Changed,
     #[error("no Ceph cluster is connected; run `blixard storage connect`")]
     NoCeph,
     #[error("the class durable needs a newer GlideFS on node `{0}`; upgrade it first")]
@@ -114,9 +116,7 @@ pub enum ResourceError {
         "another namespace has a {0} named `{1}` from before names were scoped to namespaces; choose another name"
     )]
     NameTaken(Kind, Name),
-    #[error(
-        "an ingress of another namespace serves this host on this port; choose another host or port"
-    )]
+    #[error("an ingress of another namespace serves this host; choose another host")]
     HostTaken,
     #[error(
         "namespace `{0}` would use {1} {2}, but its quota is {3}; delete something, or have an admin run `blixard namespace set`"

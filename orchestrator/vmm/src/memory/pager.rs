@@ -139,6 +139,8 @@ impl Image {
             config.lock()?;
             tokio::process::Command::new("/proc/self/exe")
                 .arg0("blixardd")
+                .env_clear()
+                .envs(orchestrator_runtime::program::harmless_environment())
                 .arg("--pager")
                 .arg(directory)
                 .stdin(config)

@@ -84,6 +84,9 @@ impl Launcher {
                 .arg("--")
                 .arg(&self.qemu.program);
         }
+        command
+            .env_clear()
+            .envs(orchestrator_runtime::program::harmless_environment());
         command.current_dir(&self.directory).args([
             "-nodefaults",
             "-no-user-config",

@@ -170,6 +170,8 @@ impl Supervised {
             ])
             .arg(vm.directory.join(process::FILE));
         let mut child = command
+            .env_clear()
+            .envs(program::harmless_environment())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(fs::File::create(vm.directory.join(ERRORS))?)
@@ -181,12 +183,9 @@ impl Supervised {
             {
                 sleep(POLL_INTERVAL).await;
             }
-            sleep(if start == StartMode::Boot {
-                PROBATION
-            } else {
-                Duration::ZERO
-            })
-            .await;
+            if start == StartMode::Boot {
+                sleep(PROBATION).await;
+            }
         };
         let is_up = tokio::select! {
             ready = tokio::time::timeout(START_WAIT_MAX, ready) => ready.is_ok(),

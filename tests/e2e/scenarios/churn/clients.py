@@ -12,7 +12,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from . import cluster, consoles, guests, history, known_faults, model, recovery
+from . import cluster, consoles, guests, history, model, recovery
 from .cluster import NODES, new_name
 from .history import BLANK, Command, Origin, commands_on
 from .model import UNKNOWN
@@ -53,8 +53,6 @@ OTHER_ACTIONS = {
     "snapshot_volume": 2,
     "delete_volume": 1,
 }
-# The actions that read a VM's definition and write it back, or that replace it.
-REDEFINING = {"label", "resize", "attach", "detach", "grow", "roll_back", "delete"}
 
 claims, claims_lock = [], threading.Lock()
 deleted_names = []
@@ -110,9 +108,7 @@ class Client:
         idle = [it for it in fit if it not in busy]
         self.vm = self.pick(busy if self.chance(CONTENTION) and busy else idle)
         name = self.vm["name"]
-        may_overlap = action not in REDEFINING or not known_faults.is_off("lost-update")
-        definition = contextlib.nullcontext() if may_overlap else claim(f"{name}/spec")
-        with claim(name, is_shared=True), definition:
+        with claim(name, is_shared=True):
             getattr(self, action)(name)
 
     def create(self):
@@ -197,7 +193,7 @@ class Client:
             effects = {f"vm/{vm}/label/{key}": value}
             self.send("label", f"vm update {vm} -l {key}={value}", [vm], effects)
 
-        with ThreadPoolExecutor(1 if known_faults.is_off("lost-update") else 3) as pool:
+        with ThreadPoolExecutor(3) as pool:
             list(pool.map(set_label, self.random.sample("abcdef", 3)))
 
     def resize(self, vm):

@@ -1,13 +1,10 @@
 """The faults that Blixard is known to have. Their checks are off unless asked for.
 
-Delete an entry, and its uses, with the fix. Most only keep a finding from failing the
-round. With `lost-update`, the clients avoid the fault, whose effects spread too far.
+Delete an entry, and its uses, with the fix. Each only keeps a finding from failing the round.
 """
 
 KNOWN_FAULTS = {
-    "lost-update": "of two concurrent changes to a VM's definition, one can vanish",
     "needless-refusal": "a command can fail beside one that does not conflict with it",
-    "fork-snapshot": "a disturbed fork leaves its temporary snapshot on the source",
     "interrupted-copy": "an interrupted `volume create --from` keeps its source's objects",
     "killed-pager": "a killed pager's directory stays until its node starts another",
 }

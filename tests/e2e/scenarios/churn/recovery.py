@@ -180,7 +180,7 @@ def snapshot_points(vm):
     for snapshot in model.list_snapshots("vm", vm):
         name = snapshot["name"]
         if name.startswith("fork-"):
-            history.report(f"{vm} keeps the snapshot {name}", known="fork-snapshot")
+            history.report(f"{vm} keeps the snapshot {name}")
         elif not name.startswith("backup."):
             origin = snapshot_origin(snapshot)
             yield snapshot_point(vm, name, origin or Origin(vm, 0, time.time()))

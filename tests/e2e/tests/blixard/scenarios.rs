@@ -367,6 +367,13 @@ fn a_durable_vm_fails_over_without_losing_a_write() -> Result<()> {
 #[tier(standard)]
 #[requires(cluster, "cc")]
 #[test]
+fn concurrent_commands_hold_and_neighbours_stay_apart() -> Result<()> {
+    run("neighbours", &[])
+}
+
+#[tier(standard)]
+#[requires(cluster, "cc")]
+#[test]
 fn hot_data_follows_a_migration_and_a_vm_is_cached_whole() -> Result<()> {
     run("warm-disks", &[])
 }

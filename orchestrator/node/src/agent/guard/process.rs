@@ -161,7 +161,10 @@ fn spawn(directory: &Path) -> io::Result<Child> {
         .append(true)
         .open(directory.join(LOG))?;
     let mut command = std::process::Command::new("/proc/self/exe");
-    command.arg0("blixardd");
+    command
+        .arg0("blixardd")
+        .env_clear()
+        .envs(orchestrator_runtime::program::harmless_environment());
     command.arg("--guard").arg(directory).stdin(Stdio::null());
     command.stdout(log.try_clone()?).stderr(log);
     command.process_group(0).spawn()

@@ -8,6 +8,9 @@ use glidefs_doors::image::not_installed;
 /// Copies raw data between a file and an export, skipping zeros. `target` must be new, and is flushed.
 pub(crate) async fn copy(source: Location<'_>, target: Location<'_>) -> io::Result<()> {
     let mut command = tokio::process::Command::new("qemu-img");
+    command
+        .env_clear()
+        .envs(orchestrator_runtime::program::harmless_environment());
     command.args([
         "convert",
         "-t",

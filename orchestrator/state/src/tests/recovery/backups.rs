@@ -114,7 +114,7 @@ fn a_policy_has_one_run_at_a_time_which_finishes_once() {
 
     let result =
         json!({"started_ms": 1000, "handled": 0, "snapshots": 2, "copied_bytes": 0, "error": null});
-    let finish = json!({"archive": {"run": {"finish": {"policy": "all", "id": id, "result": result, "is_counted": true, "left_out": []}}}});
+    let finish = json!({"archive": {"run": {"finish": {"policy": "all", "id": id, "result": result, "is_counted": true, "is_copied": true, "left_out": []}}}});
     log.apply(finish.clone());
     log.attempt(finish).unwrap_err();
     // A former steward has not seen that result.
@@ -140,4 +140,25 @@ fn only_a_new_second_store_keeps_deleted_data_by_default() {
     log.apply(json!({"archive": {"keep_deleted": {"policy": "all", "days": 0}}}));
     log.apply(policy("/third"));
     assert_eq!(days(&log), Some(0));
+}
+
+#[test]
+fn the_last_copied_backup_stays_while_copies_fail() {
+    let mut log = cluster(SCHEMA);
+    let mut run = |snapshot, is_copied| {
+        let last = log.state.automation.backups[&name("all")].last.clone();
+        log.apply(json!({"archive": {"run": {"begin": {"policy": "all", "snapshot": snapshot, "after": last}}}}));
+        let result = json!({"started_ms": 1000, "handled": 0, "snapshots": 2, "copied_bytes": 0, "error": null});
+        let finish = json!({"policy": "all", "id": log.state.revision, "result": result, "is_counted": true, "is_copied": is_copied, "left_out": []});
+        log.apply(json!({"archive": {"run": {"finish": finish}}}));
+        log.state.expired_snapshots(
+            &name("old"),
+            DAYS.map(str::to_owned).into(),
+            &name("all"),
+            1,
+        )
+    };
+    assert_eq!(run(DAYS[0], true), DAYS[..2]);
+    assert_eq!(run(DAYS[1], false), [DAYS[1]]);
+    assert_eq!(run(DAYS[2], true), DAYS[..2]);
 }

@@ -84,3 +84,28 @@ fn a_function_that_no_node_can_restore_is_rebuilt_once() {
     assert_eq!(due(&log), [0, 0]);
     assert_eq!(log.state.functions.garbage, [name("v1")].into());
 }
+
+#[test]
+fn only_a_guest_that_has_not_continued_after_its_handover_counts_as_rebooted() {
+    let mut log = Log::new();
+    for node in [1, 2] {
+        log.apply(json!({"join": {"node": node, "name": format!("n{node}"), "resources": {"cpus": 64, "memory_mb": 65536}, "schema": 13}}));
+    }
+    let arrivals = [false, true].map(|is_lost| {
+        let vm = format!("lost-{is_lost}");
+        log.boot(&vm, "auto");
+        log.apply(json!({"migrate": {"vm": vm, "node": 2, "downtime_max_ms": 300}}));
+        let generation = log.state.vms[&name(&vm)].moving.unwrap().to.generation;
+        for step in [Moving::Ready, Moving::HandOver] {
+            log.apply(json!({"moving": {"vm": vm, "generation": generation, "step": step}}));
+        }
+        assert_eq!(log.state.vms[&name(&vm)].guest.arrival, Some(Arrival::Pending));
+        if is_lost {
+            log.apply(json!({"live": {"rebooted": {"vm": vm, "generation": generation}}}));
+        }
+        log.apply(json!({"report": {"vm": vm, "generation": generation, "found": "running"}}));
+        log.state.vms[&name(&vm)].guest.arrival == Some(Arrival::Rebooted(generation))
+    });
+    assert_eq!(arrivals, [false, true]);
+    assert_eq!(log.state.vms[&name("lost-false")].guest.arrival, None);
+}

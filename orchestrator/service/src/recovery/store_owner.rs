@@ -1,0 +1,66 @@
+//! Keeps a second cluster from using the disks of the first, whose exports have the names that users gave them.
+//!
+//! Before its first disk, a cluster creates the volume `cluster.ID.owner`. A restore fences that cluster, which frees the store.
+
+use blixard_api::operations::state_volume;
+use orchestrator_node::storage::Storage as _;
+use orchestrator_state::{Kind, State};
+
+use super::cluster_state::FENCED;
+use crate::{ApiError, Node, Result};
+
+const OWNER: &str = ".owner";
+
+impl Node {
+    /// Refuses the first disk of a cluster whose store belongs to another one.
+    pub(crate) async fn check_owns_store(&self) -> Result<()> {
+        if !self.has_shared_store()
+            || self
+                .cluster
+                .known()
+                .look(|state| state.schema < 13 || state.is_drill() || has_disks(state))
+        {
+            return Ok(());
+        }
+        let id = self.cluster_id().await?;
+        let stored = self
+            .disks
+            .call(glidefs_client::server::stored_exports(Some("cluster.b")))
+            .await?;
+        let live = stored.iter().filter(|it| !it.is_deleted());
+        let names = Vec::from_iter(live.filter_map(|it| it.name.strip_prefix("cluster.")));
+        let mut owners = Vec::from_iter(names.iter().filter_map(|it| it.strip_suffix(OWNER)));
+        owners.retain(|it| !names.contains(&format!("{it}{FENCED}").as_str()));
+        match owners.first() {
+            _ if owners.contains(&id.as_str()) => Ok(()),
+            None => self.create_state_volume(&state_volume(&id, OWNER)).await,
+            Some(other) => Err(ApiError::conflict(format!(
+                "this store has the disks of cluster {other}; give this cluster a prefix of its own in `glidefs.store`, or take that cluster's place with `blixard cluster restore` on an empty node"
+            ))),
+        }
+    }
+
+    /// For a cluster that had disks before it was upgraded or restored. Returns whether the store has the mark.
+    pub(super) async fn mark_store(&self) -> Result<bool> {
+        if !self.cluster.known().look(has_disks) {
+            return Ok(false);
+        }
+        let name = state_volume(&self.cluster_id().await?, OWNER);
+        if self.disks.find(&name).await?.is_none() {
+            self.create_state_volume(&name).await?;
+        }
+        Ok(true)
+    }
+
+    pub(super) fn has_shared_store(&self) -> bool {
+        self.config.glidefs.store.is_some() || self.config.glidefs.api.is_some()
+    }
+}
+
+fn has_disks(state: &State) -> bool {
+    !state.archive.held.is_empty()
+        || state
+            .keys(Kind::Volume, std::ops::Bound::Unbounded)
+            .next()
+            .is_some()
+}

@@ -1,0 +1,80 @@
+#!/usr/bin/env bash
+# Concurrent commands, a new store key, and neighbours: other teams' sites, and a second cluster on the same store.
+# shellcheck source=tests/e2e/scenarios/faults.sh
+. "$(dirname "$0")/faults.sh"
+# shellcheck source=tests/e2e/scenarios/counter.sh
+. "$SCENARIOS/counter.sh"
+ulimit -n 16384
+start_cluster 1
+import_counter_image
+create_counter db
+
+# together ARGUMENT...: runs a command four times at once, with @ as 1 to 4.
+together() {
+    local n pid pids=()
+    for n in 1 2 3 4; do
+        blixard "${@//@/$n}" &
+        pids+=($!)
+    done
+    for pid in "${pids[@]}"; do wait "$pid"; done
+}
+has_variable() { grep -qz "^$2" "/proc/$(pgrep -of "$1")/environ"; }
+
+check_concurrent() {
+    together vm update db -l key@=yes
+    prints 4 field db 'spec.labels | length'
+    blixard vm create idle --disk idle:16M --memory 32
+    blixard vm stop idle --now
+    together volume create data@ --size 16M
+    together volume attach data@ idle
+    prints 5 field idle 'spec.disks | length'
+    together vm fork db copy@
+    json_matches '. == []' blixard --json vm snapshot list db
+    together vm delete copy@ --purge
+}
+
+check_size() {
+    refuses 'no node has room' blixard vm update db --memory 1000G --restart --dry-run
+    refuses 'no node has room' blixard vm update db --memory 1000G --restart
+    prints running field db phase
+}
+
+check_credentials() {
+    local booted
+    booted=$(last_boot db)
+    has_variable 'glidefs run' AWS_SECRET_ACCESS_KEY=
+    if has_variable qemu-system AWS_; then fail "QEMU has the store's credentials"; fi
+    blixard cluster stop --force
+    AWS_SESSION_TOKEN=renewed start_node 1
+    shows 'access key of an earlier environment' blixard doctor
+    kill "$(pgrep -of 'glidefs run')"
+    eventually has_variable 'glidefs run' AWS_SESSION_TOKEN=renewed
+    await_count db 2
+    prints "$booted" last_boot db
+}
+
+check_ingress() {
+    local team
+    for team in shop blog; do
+        blixard namespace create "$team"
+        blixard -n "$team" ingress create site --host "$team.test" --redirect-https
+    done
+    eventually curl -fsS -H 'Host: blog.test' http://192.0.2.1/
+    python3 - <<'END'
+import socket
+
+clients = []
+for host in [b"shop.test"] * 5000 + [b"blog.test"]:
+    clients.append(socket.create_connection(("192.0.2.1", 80), 10))
+    clients[-1].sendall(b"GET / HTTP/1.1\r\nHost: %s\r\n\r\n" % host)
+    assert clients[-1].recv(999).startswith(b"HTTP/1.1 308")
+END
+}
+
+check_store() {
+    add_host 2
+    start_node 2
+    refuses 'has the disks of cluster' on 2 blixard volume create db --size 16M
+}
+
+run_steps concurrent size credentials ingress store
