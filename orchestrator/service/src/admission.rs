@@ -20,7 +20,7 @@ pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), ApiError>
     if grows && vm.wanted != Wanted::Stopped && !scheduler::fits_some_node(state, spec.resources())
     {
         return Err(ApiError::conflict(format!(
-            "no node has room for {} vCPUs and {} MiB of memory even when it is empty, so VM `{}` could not start again; see `blixard cluster status`",
+            "no node has room for {} vCPUs and {} MiB of memory even when it is empty, so VM `{}` could not start again; see `blixard get nodes`",
             spec.cpus, spec.memory_mb, spec.name
         )));
     }

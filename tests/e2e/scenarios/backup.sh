@@ -26,6 +26,7 @@ step 'the copy restores a VM, with its memory if it was suspended'
 blixard backup restore db --from-copy nightly --as copied
 await_count copied
 booted_with copied "$before" $((after + 1))
+json_matches '.[0] | .has_memory and .disks == ["idle", "idle-b"]' blixard --json backup show idle
 blixard backup restore idle --from-copy nightly --as resumed
 await_count resumed
 prints "$idle_boot" last_boot resumed

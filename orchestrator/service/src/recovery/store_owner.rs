@@ -2,6 +2,7 @@
 //!
 //! Before its first disk, a cluster creates the volume `cluster.ID.owner`. A restore fences that cluster, which frees the store.
 
+use blixard_api::model::Name;
 use blixard_api::operations::state_volume;
 use orchestrator_node::storage::Storage as _;
 use orchestrator_state::{Kind, State};
@@ -33,7 +34,7 @@ impl Node {
         owners.retain(|it| !names.contains(&format!("{it}{FENCED}").as_str()));
         match owners.first() {
             _ if owners.contains(&id.as_str()) => Ok(()),
-            None => self.create_state_volume(&state_volume(&id, OWNER)).await,
+            None => self.create_mark(&state_volume(&id, OWNER)).await,
             Some(other) => Err(ApiError::conflict(format!(
                 "this store has the disks of cluster {other}; give this cluster a prefix of its own in `glidefs.store`, or take that cluster's place with `blixard cluster restore` on an empty node"
             ))),
@@ -47,9 +48,18 @@ impl Node {
         }
         let name = state_volume(&self.cluster_id().await?, OWNER);
         if self.disks.find(&name).await?.is_none() {
-            self.create_state_volume(&name).await?;
+            self.create_mark(&name).await?;
         }
         Ok(true)
+    }
+
+    /// Succeeds also if another node of this cluster creates it at the same time.
+    async fn create_mark(&self, name: &Name) -> Result<()> {
+        let created = self.create_state_volume(name).await;
+        if created.is_err() && self.disks.find(name).await?.is_some() {
+            return Ok(());
+        }
+        created
     }
 
     pub(super) fn has_shared_store(&self) -> bool {

@@ -85,7 +85,7 @@ def whole_backups():
 
 
 def has_all_disks(item):
-    origin, count = backup_origin(item), len(item["disks"]) - item["has_memory"]
+    origin, count = backup_origin(item), len(item["disks"])
     key = f"vm/{origin.name}/disk-count"
     return model.allows(key, count, origin.began, origin.ended)
 

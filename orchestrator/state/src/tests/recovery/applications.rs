@@ -169,6 +169,9 @@ fn a_certificate_has_one_order_at_a_time_and_stays_in_its_namespace() {
     let current = issued(log.state.revision);
     assert!(log.attempt(crashed).is_err());
     log.apply(current);
+    assert!(log.attempt(route("lab__other", 9443)).is_err());
+    // Up to schema 12, namespaces could share a host on different ports.
+    log.state.schema = 12;
     for (name, port) in [("first", 443), ("second", 8443), ("lab__other", 9443)] {
         log.apply(route(name, port));
     }

@@ -99,7 +99,10 @@ fn only_a_guest_that_has_not_continued_after_its_handover_counts_as_rebooted() {
         for step in [Moving::Ready, Moving::HandOver] {
             log.apply(json!({"moving": {"vm": vm, "generation": generation, "step": step}}));
         }
-        assert_eq!(log.state.vms[&name(&vm)].guest.arrival, Some(Arrival::Pending));
+        assert_eq!(
+            log.state.vms[&name(&vm)].guest.arrival,
+            Some(Arrival::Pending)
+        );
         if is_lost {
             log.apply(json!({"live": {"rebooted": {"vm": vm, "generation": generation}}}));
         }
