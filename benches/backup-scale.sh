@@ -31,6 +31,7 @@ END
 start_store
 bucket=$STORE
 for extents in "$SMALL" $((SMALL * 10)); do
+    # shellcheck disable=SC2119 # It needs no further settings.
     STORE=$bucket-$extents CACHE_SIZE=8 configure
     sed -i '/^storage.compression/d' glidefs.toml
     copy=$bucket-$extents-copy

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # GlideFS alone backs up a busy volume, restores from the copy, finds damage with its scrub and heals it.
+# shellcheck disable=SC2030,SC2031 # Each further server has its own settings in a subshell.
 # shellcheck source=tests/e2e/scenarios/server.sh
 . "$(dirname "$0")/server.sh"
 API=http://127.0.0.1:8080
