@@ -24,6 +24,7 @@ use world::World;
 
 use super::context::ShardContext;
 use super::context::lazy_bucket::Asked;
+use super::context::shard_map::Claim;
 use super::document::owner_text;
 use super::group::Scope;
 use super::group::bind;
@@ -283,20 +284,18 @@ impl<W: World> ShardContext<W> {
             let loaded = Box::pin(members.load_maps()).await;
             loaded.map_err(|error| unavailable(name, &error))?;
         }
+        let names = members.volumes().iter().map(|it| it.root().name);
+        let claim = (options.prepared || matches!(joint, Joint::Take))
+            .then(|| self.siblings.claim(names.collect()))
+            .transpose()?;
         match joint {
-            Joint::ReadOnly => {
-                let role = match options.prepared {
-                    true => Role::Prepared,
-                    false => Role::ReadOnly,
-                };
-                self.read_only(members, role).await
-            }
+            Joint::ReadOnly => self.read_only(members, claim).await,
             Joint::Damaged => Ok(Attempted::Opened(self.damaged(&members, &records))),
             Joint::Resume => self.resume(&members, &records).await,
             // If the log has writes that survived an accepted loss, take ownership instead. Otherwise they would stay
             // unpublished, and readers would not see them.
             Joint::Take if options.purpose == Purpose::Prepare && !self.is_ahead(&members) => {
-                self.read_only(members, Role::Prepared).await
+                self.read_only(members, claim).await
             }
             Joint::Take => {
                 let is_known = |it: &Volume<W>| self.cache.volume(it.root().volume).is_some();
@@ -613,12 +612,13 @@ impl<W: World> ShardContext<W> {
         })
     }
 
-    /// Opens the members without taking ownership. `role` is `ReadOnly` or `Prepared`.
+    /// Opens the members without taking ownership. With a claim they are prepared, and otherwise read-only.
     async fn read_only(
         &self,
         members: Members<W>,
-        role: Role,
+        claim: Option<Claim>,
     ) -> Result<Attempted<W>, ConnectError> {
+        let role = claim.as_ref().map_or(Role::ReadOnly, |_| Role::Prepared);
         let root = members.asked().root();
         let names: Vec<String> = members.volumes().iter().map(|it| it.root().name).collect();
         let names = names.iter().map(String::as_str);
@@ -646,7 +646,7 @@ impl<W: World> ShardContext<W> {
             self.export(role, opened, None, Some(volume.clone()))
         });
         let exports: Vec<Rc<Export<W>>> = exports.collect();
-        read_only::watch(self, &exports, Reading::Volumes(members), pin);
+        read_only::watch(self, &exports, Reading::Volumes(members), pin, claim);
         Ok(Attempted::Opened(exports))
     }
 
@@ -718,7 +718,7 @@ impl<W: World> ShardContext<W> {
         };
         let export = self.export(Role::ReadOnly, opened, None, Some(volume.clone()));
         let reading = Reading::Snapshot(volume);
-        read_only::watch(self, std::slice::from_ref(&export), reading, pin);
+        read_only::watch(self, std::slice::from_ref(&export), reading, pin, None);
         Ok(export)
     }
 

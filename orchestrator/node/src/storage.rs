@@ -52,6 +52,9 @@ pub struct ExistingDisk {
 pub struct WarmProgress {
     pub bytes: u64,
     pub is_running: bool,
+    /// The node could not take the disks over either.
+    #[serde(default)]
+    pub is_refused: bool,
 }
 
 /// A storage driver. Every operation is safe to retry.

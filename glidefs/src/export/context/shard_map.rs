@@ -4,6 +4,9 @@
 //! keeps a volume on one shard at a time, so this map is only a routing hint. Wrong entries are corrected from the root
 //! ([`ShardMap::of_cache`]).
 //!
+//! A prepared export has no ownership in its root, so a [`Claim`] keeps it on one shard. Its clients would not follow a
+//! promote on another.
+//!
 //! A new name goes to the shard with the fewest names.
 
 #![expect(
@@ -15,6 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use blockcache::Id;
+use glidefs_nbd::device::ConnectError;
 
 use super::shared::Shared;
 
@@ -38,6 +42,27 @@ struct Board {
     caches: Vec<Option<Id>>,
     homes: BTreeMap<String, Home>,
     guesses: usize,
+    /// The shard that has claimed a name, and its number of claims.
+    claims: BTreeMap<String, (usize, usize)>,
+}
+
+/// Keeps other shards from preparing or taking these volumes until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    map: ShardMap,
+    names: Vec<String>,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let mut board = self.map.board();
+        for name in &self.names {
+            match board.claims.get_mut(name) {
+                Some((_, count)) if *count > 1 => *count -= 1,
+                _ => _ = board.claims.remove(name),
+            }
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +79,7 @@ impl ShardMap {
             caches: vec![None; count],
             homes: BTreeMap::new(),
             guesses: 0,
+            claims: BTreeMap::new(),
         }));
         let shared = Arc::new(Shared::new(count));
         let view = |own| Self {
@@ -153,6 +179,34 @@ impl ShardMap {
         };
         names.for_each(|name| board.settle(name, owner));
         true
+    }
+
+    /// Claims the members of a group. If another shard has claimed any of them, they are all routed there.
+    pub(crate) fn claim(&self, names: Vec<String>) -> Result<Claim, ConnectError> {
+        let mut board = self.board();
+        let claimed = names
+            .iter()
+            .filter_map(|it| Some((it, board.claims.get(it)?.0)));
+        let claimed = Vec::from_iter(claimed);
+        if let Some(&(first, shard)) = claimed.iter().find(|it| it.1 != self.own) {
+            if let Some((second, _)) = claimed.iter().find(|it| it.1 != shard) {
+                for (name, shard) in &claimed {
+                    board.settle(name, *shard);
+                }
+                return Err(ConnectError::Refused(format!(
+                    "`{first}` and `{second}` became one group after they were prepared on this node; close both with `glidefs export delete`, and prepare them again"
+                )));
+            }
+            for name in &names {
+                board.settle(name, shard);
+            }
+            return Err(ConnectError::Elsewhere(first.clone()));
+        }
+        for name in &names {
+            board.claims.entry(name.clone()).or_insert((self.own, 0)).1 += 1;
+        }
+        let map = self.clone();
+        Ok(Claim { map, names })
     }
 
     fn board(&self) -> MutexGuard<'_, Board> {

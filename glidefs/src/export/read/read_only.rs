@@ -12,6 +12,7 @@ use glidefs_volume::{Members, RENEW_AFTER, ReadPin, Volume, VolumeError};
 use world::race::{First, any, race};
 
 use crate::export::context::ShardContext;
+use crate::export::context::shard_map::Claim;
 use crate::export::{Export, Role};
 
 /// Idle timeout, counted from the open or the last disconnect.
@@ -42,6 +43,7 @@ pub(crate) fn watch<W: World>(
     exports: &[Rc<Export<W>>],
     reading: Reading<W>,
     mut pin: ReadPin<W>,
+    claim: Option<Claim>,
 ) {
     let (exports, world) = (exports.to_vec(), context.world.clone());
     let (task, host) = (world.clone(), context.owner.host.clone());
@@ -84,6 +86,7 @@ pub(crate) fn watch<W: World>(
         for export in &exports {
             export.end(Role::Closed);
         }
+        drop(claim);
         if let Err(error) = pin.release().await {
             tracing::info!(export = %names, %error, "failed to delete the reader pin; it expires in a week");
         }

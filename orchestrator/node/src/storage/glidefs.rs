@@ -489,6 +489,7 @@ impl Storage for GlideFs {
         Ok(warm.map_or_else(WarmProgress::default, |it| WarmProgress {
             bytes: it.bytes,
             is_running: it.state == WarmState::Running,
+            is_refused: false,
         }))
     }
 

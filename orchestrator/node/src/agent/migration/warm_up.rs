@@ -12,7 +12,7 @@ use crate::agent::{Agent, StepError};
 use crate::storage::{Storage, WarmProgress};
 use orchestrator_cluster::raft::{AskError, Cluster};
 use orchestrator_state::{LiveChange, Move, Refused, Vm};
-use orchestrator_vmm::{Hypervisor, VmInstance};
+use orchestrator_vmm::{Hypervisor, HypervisorError, VmInstance};
 
 /// After this time the migration continues, and the target prefetches the rest while the VM runs there.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -45,6 +45,12 @@ pub async fn warm(
     let mut total = WarmProgress::default();
     if step == WarmStep::Start {
         let started = join_all(incoming.iter().map(|it| disks.warm_up(&it.name))).await;
+        let mut errors = started.iter().filter_map(|it| it.as_ref().err());
+        if let Some(error) = errors.find(|it| it.is_final) {
+            tracing::warn!(machine = %name, %error, "cannot receive the VM's disks");
+            total.is_refused = true;
+            return Ok(total);
+        }
         started.into_iter().collect::<Result<(), _>>()?;
     }
     for disk in &incoming {
@@ -56,7 +62,7 @@ pub async fn warm(
 }
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
-    /// A target that fails to warm up, or is too old for that, does not fail the migration.
+    /// A target that fails to warm up, or is too old for that, does not fail the migration. One that refuses the disks does.
     pub(super) async fn warm_target(
         &self,
         vm: &Vm,
@@ -88,6 +94,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     Ok(WarmProgress {
                         bytes,
                         is_running: true,
+                        ..
                     }) if polls % POLLS_PER_REPORT == 1 => {
                         let (vm, generation) = (instance.name.clone(), instance.generation);
                         // A cluster with older nodes refuses it.
@@ -104,7 +111,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                             .ok();
                     }
                     Ok(progress) if progress.is_running => {}
-                    Ok(_) => return Ok(()),
+                    Ok(progress) => return Ok(progress.is_refused),
                     Err(error) => return Err(error.to_string()),
                 }
                 sleep(POLL_INTERVAL).await;
@@ -112,8 +119,15 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             }
         };
         let waited = timeout(WAIT_MAX, wait).await;
-        if let Err(why) = waited.unwrap_or_else(|late| Err(late.to_string())) {
-            tracing::info!(machine = %instance.name, why, "migrating to a node that has not cached all hot data");
+        match waited.unwrap_or_else(|late| Err(late.to_string())) {
+            Ok(false) => {}
+            Ok(true) => {
+                let why = "the target node refused the VM's disks, as it does if they changed during the migration; try again, or see that node's log";
+                return Err(HypervisorError(why.to_owned()).into());
+            }
+            Err(why) => {
+                tracing::info!(machine = %instance.name, why, "migrating to a node that has not cached all hot data");
+            }
         }
         Ok(())
     }

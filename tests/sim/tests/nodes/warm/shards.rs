@@ -1,7 +1,7 @@
 //! The shards of a server share their clean data.
 
 use futures_util::future::join_all;
-use glidefs::control::{Control, MemberRequest};
+use glidefs::control::{Control, FormGroupDocument, GroupRequest, MemberRequest};
 use glidefs::export::context::shard_map::ShardMap;
 use glidefs::switchboard::Switchboard;
 
@@ -68,6 +68,54 @@ fn pages_that_are_overwritten_while_they_move_to_other_shards_stay_right() {
                 read(&device, first + 20..first + 32, 1).await;
             }
             scan(&shards[1].connect("old").await, 0..40).await;
+        });
+    }
+}
+
+/// A migration's target has prepared and connected `root`, and possibly `data` on another shard, before the owner groups them.
+#[test]
+fn a_promote_never_leaves_a_client_on_the_prepared_export_of_another_shard() {
+    for is_split in [false, true] {
+        simulate(1, |sim| async move {
+            let source = start(&sim, "a", 256).await;
+            let shards = server(&sim, "b", &ShardMap::new(2)).await;
+            let members = ["root", "data"].map(str::to_owned).to_vec();
+            for name in &members {
+                drop(source.fill(name, 1).await);
+            }
+            seconds(&sim, 1000).await;
+            shards[0].prepare("root").await.unwrap();
+            let guest = shards[0].connect("root").await;
+            if is_split {
+                shards[1].prepare("data").await.unwrap();
+            }
+            let wanted = FormGroupDocument {
+                name: "vm".to_owned(),
+                members,
+                request_id: None,
+            };
+            let request = |reply| Request::Group(GroupRequest::Form(wanted, reply));
+            source.control.ask(request).await.unwrap();
+            write(&source.connect("root").await, 0..64, 2).await;
+            source.drain("root").await;
+
+            let promote = async |shard: &Node, name| {
+                let how = PromoteDocument {
+                    generation: Some(1),
+                    ..PromoteDocument::default()
+                };
+                shard
+                    .ask(name, |name, reply| Request::Promote(name, how, reply))
+                    .await
+                    .is_ok()
+            };
+            assert!(shards[1].prepare("data").await.is_err());
+            assert!(!promote(&shards[1], "data").await);
+            assert_eq!(promote(&shards[0], "root").await, !is_split);
+            if !is_split {
+                read(&guest, 0..64, 2).await;
+                write(&guest, 0..1, 3).await;
+            }
         });
     }
 }
