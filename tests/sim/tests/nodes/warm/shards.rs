@@ -96,6 +96,7 @@ fn a_promote_never_leaves_a_client_on_the_prepared_export_of_another_shard() {
             };
             let request = |reply| Request::Group(GroupRequest::Form(wanted, reply));
             source.control.ask(request).await.unwrap();
+            seconds(&sim, 30).await;
             write(&source.connect("root").await, 0..64, 2).await;
             source.drain("root").await;
 
