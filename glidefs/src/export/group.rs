@@ -87,16 +87,9 @@ impl<W: World> Export<W> {
 /// Waits until all writes that these exports have acknowledged so far are published. Returns an error as soon as an
 /// attempt fails, although the sync task keeps retrying.
 pub(crate) async fn drain<W: World>(exports: &[Rc<Export<W>>]) -> Result<(), String> {
-    // Request all drains up front, so that one cut can cover every member.
-    for export in exports {
-        if let Some(local) = export.local_state() {
-            export.orders.drain(local.last);
-        }
-    }
-    for export in exports {
-        export.drain().await?;
-    }
-    Ok(())
+    // All drains start together, so one cut covers every member. One that started later would also wait for the writes made meanwhile.
+    let drains = exports.iter().map(|export| export.drain());
+    futures_util::future::try_join_all(drains).await.map(drop)
 }
 
 /// A lock guard for a set of export names. Only its holder can change which exports the names refer to.

@@ -106,6 +106,38 @@ fn the_disks_of_a_writing_vm_are_prepared_together() {
     assert!(round_trips < 16, "{round_trips} round trips for 16 disks");
 }
 
+#[test]
+fn a_drain_of_a_busy_group_does_not_wait_for_one_publish_per_disk() {
+    let mut config = SimConfig::default();
+    config.delays.store = Spread::micros(500_000, 500_000);
+    let run = Sim::simulate(1, config, |sim| async move {
+        let node = start(&sim, "a", 256).await;
+        let names = disks(&node, 16).await;
+        let mut devices = Vec::new();
+        for name in &names {
+            devices.push(node.connect(name).await);
+        }
+        let (started, is_done) = (sim.now(), std::cell::Cell::new(false));
+        let writer = async {
+            for stamp in (2..500).take_while(|_| !is_done.get()) {
+                for device in &devices {
+                    write(device, 0..1, stamp).await;
+                }
+                sim.sleep(ROUND_TRIP / 2).await;
+            }
+        };
+        let drain = async {
+            sim.sleep(ROUND_TRIP).await;
+            node.ask(&names[0], Request::DrainOnly).await.unwrap();
+            is_done.set(true);
+            (sim.now() - started).as_secs() / ROUND_TRIP.as_secs()
+        };
+        futures_util::join!(writer, drain).1
+    });
+    let round_trips = run.unwrap_or_else(|stuck| panic!("{stuck}")).0;
+    assert!(round_trips < 16, "{round_trips} round trips for 16 disks");
+}
+
 /// The promote takes the volume while its map loads.
 #[test]
 fn a_promote_whose_map_is_unreadable_serves_nothing_and_can_be_repeated() {
