@@ -1,6 +1,5 @@
-//! A bucket with Object Lock refuses a PUT that has no checksum header, and only its error text says why. So a PUT that gets
-//! the status 400 is repeated once with `Content-MD5`. Once only that has helped several times in a row, all
-//! later ones have the header.
+//! A bucket with Object Lock refuses a PUT that has no checksum header, with an error code that has other causes too. So such a
+//! PUT is repeated once with `Content-MD5`. Once only that has helped several times in a row, all later ones have the header.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -10,8 +9,13 @@ use hyper::{Method, StatusCode};
 use md5::{Digest as _, Md5};
 use object_store::client::{HttpError, HttpRequest, HttpResponse};
 
-/// A single 400 may be a timeout, and MD5 is too slow to use without need.
+/// A single refusal may have another cause, and MD5 is too slow to use without need.
 const REFUSALS_MAX: u32 = 3;
+/// The error codes of S3 and MinIO for a missing checksum.
+const CODES: [&str; 2] = [
+    "<Code>InvalidRequest</Code>",
+    "<Code>MissingContentMD5</Code>",
+];
 const CONTENT_MD5: &str = "content-md5";
 /// Only S3's signature leaves a header unsigned that is added afterwards.
 const SIGNED_FOR_S3: &str = "x-amz-content-sha256";
@@ -47,7 +51,14 @@ impl ObjectLock {
             if response.status() != StatusCode::BAD_REQUEST {
                 return Ok(response);
             }
+            let (head, body) = response.into_parts();
+            let body = body.bytes().await?;
+            let error = String::from_utf8_lossy(&body);
+            if !CODES.iter().any(|code| error.contains(code)) {
+                return Ok(HttpResponse::from_parts(head, body.into()));
+            }
         }
+
         let response = send(with_md5(request).await).await?;
         if is_unsure && response.status().is_success() {
             self.refusals.fetch_add(1, Ordering::Relaxed);
@@ -78,7 +89,7 @@ mod tests {
         let (lock, sent) = (ObjectLock::default(), Cell::new(0));
         let bucket = |request: HttpRequest| {
             sent.update(|it| it + 1);
-            let mut response = HttpResponse::new(Vec::new().into());
+            let mut response = HttpResponse::new(CODES[0].to_owned().into());
             if request
                 .headers()
                 .get(CONTENT_MD5)
