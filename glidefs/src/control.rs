@@ -111,7 +111,7 @@ pub enum Request {
 }
 
 /// Changes that can run as background operations. Each carries the name of its export.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Begin {
     Drain(String),
     DrainOnly(String),

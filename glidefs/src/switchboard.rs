@@ -137,6 +137,7 @@ impl Switchboard {
                 );
             }
             PlacementRequest::Member(name, MemberRequest::Regroup(wanted, reply)) => {
+                let responder = responder.via(self.siblings.route(&name));
                 responder.send(reply, self.regroup(name, wanted).await);
             }
             request => self.route(Request::Placement(request), responder).await,
@@ -145,8 +146,11 @@ impl Switchboard {
 
     /// Passes a request to the shard of its export.
     async fn route(&self, request: Request, responder: Responder) {
-        let home = name_of(&request).map_or(0, |name| self.siblings.home(name));
-        self.shards[home].pass(request, responder).await;
+        let Some(route) = name_of(&request).map(|name| self.siblings.route(name)) else {
+            return self.shards[0].pass(request, responder).await;
+        };
+        let shard = &self.shards[route.shard];
+        shard.pass(request, responder.via(route)).await;
     }
 
     /// Sends a request to every shard, and returns the responses in order or the first error. During shutdown, shards
@@ -399,6 +403,32 @@ mod tests {
         assert!(routing.now_or_never().is_some());
         let error = answer.try_recv().ok().and_then(Result::err);
         (asked.try_recv().is_ok(), error.map(|it| it.kind))
+    }
+
+    #[test]
+    fn a_request_follows_an_export_that_another_shard_opened_meanwhile() {
+        let ((first, mut at_first), (second, mut at_second)) =
+            (Control::with_reasons(), Control::with_reasons());
+        let siblings = ShardMap::new(2);
+        let board = Switchboard::new(vec![first, second], siblings[0].clone());
+        let (api, requests) = Control::with_reasons();
+        let mut serving = pin!(board.serve_queue(requests));
+        let mut call = pin!(api.call(|reply| Request::Snapshots("db".to_owned(), reply)));
+        let mut refuse_at = |shard: &mut Receiver<Envelope>, text| {
+            assert!(call.as_mut().now_or_never().is_none());
+            assert!(serving.as_mut().now_or_never().is_none());
+            let Envelope { request, responder } = shard.try_recv().expect("routed here");
+            let Request::Snapshots(_, reply) = request else {
+                panic!("the request is unchanged");
+            };
+            siblings[1].keep("db");
+            let error = RequestError::new(ControlErrorKind::Conflict, text);
+            responder.send(reply, Err(error));
+        };
+        refuse_at(&mut at_first, "from the wrong shard");
+        refuse_at(&mut at_second, "from the right shard");
+        let answer = call.now_or_never().expect("not repeated again");
+        assert_eq!(answer.unwrap_err().message, "from the right shard");
     }
 
     #[test]

@@ -138,7 +138,10 @@ pub(super) async fn list_journals(State(api): State<Api>) -> Answer<Vec<Durabili
     send(&api, PlacementRequest::ListJournals).await
 }
 
-async fn send<T>(api: &Api, request: impl FnOnce(Reply<T>) -> PlacementRequest) -> Answer<T> {
+async fn send<T>(
+    api: &Api,
+    request: impl FnOnce(Reply<T>) -> PlacementRequest + Clone,
+) -> Answer<T> {
     Ok(Json(
         api.control
             .call(|reply| Request::Placement(request(reply)))

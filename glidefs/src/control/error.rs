@@ -6,6 +6,7 @@ use utoipa::ToSchema;
 use world::sync::oneshot;
 
 use super::{ExportDocument, Reply, Request};
+use crate::export::context::shard_map::Route;
 
 /// A refused or failed request. `kind` determines the HTTP status.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, thiserror::Error, ToSchema)]
@@ -135,27 +136,46 @@ impl From<Request> for Envelope {
     fn from(request: Request) -> Self {
         Self {
             request,
-            responder: Responder(None),
+            responder: Responder::default(),
         }
     }
 }
 
-/// Replies to a request. The reason of an error takes a second channel, because a [`Reply`] cannot carry it.
-#[derive(Debug)]
-pub(crate) struct Responder(Option<oneshot::Sender<Reason>>);
+/// The details of an error that a [`Reply`] cannot carry.
+#[derive(Debug, Default)]
+pub(super) struct Details {
+    pub(super) reason: Option<Reason>,
+    /// The export turned out to be on another shard, where a new request would go.
+    pub(super) is_misrouted: bool,
+}
+
+/// Replies to a request. The details of an error take a second channel.
+#[derive(Debug, Default)]
+pub(crate) struct Responder {
+    details: Option<oneshot::Sender<Details>>,
+    route: Option<Box<Route>>,
+}
 
 impl Responder {
-    pub(super) fn new() -> (Self, oneshot::Receiver<Reason>) {
+    pub(super) fn new() -> (Self, oneshot::Receiver<Details>) {
         let (sender, receiver) = oneshot::channel();
-        (Self(Some(sender)), receiver)
+        let (details, route) = (Some(sender), None);
+        (Self { details, route }, receiver)
     }
 
-    /// Sends the reason first, so that the requester has it when the error arrives. The requester may have left.
+    pub(crate) fn via(self, route: Route) -> Self {
+        let route = Some(Box::new(route));
+        Self { route, ..self }
+    }
+
+    /// Sends the details first, so that the requester has them when the error arrives. The requester may have left.
     pub(crate) fn send<T>(self, reply: Reply<T>, answer: Result<T, RequestError>) {
-        if let (Some(sender), Some(reason)) =
-            (self.0, answer.as_ref().err().and_then(|it| it.cause))
-        {
-            sender.send(reason).ok();
+        if let (Some(sender), Err(error)) = (self.details, &answer) {
+            let details = Details {
+                reason: error.cause,
+                is_misrouted: self.route.is_some_and(|it| it.is_outdated()),
+            };
+            sender.send(details).ok();
         }
         drop(reply.send(answer.map_err(ControlError::from)));
     }

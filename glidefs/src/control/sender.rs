@@ -17,6 +17,9 @@ pub(crate) const REQUESTS_MAX: usize = 8192;
 /// Concurrent prepare requests. Any more are rejected and must be retried.
 const PREPARATIONS_MAX: usize = REQUESTS_MAX;
 
+/// Each redirect needs the export to change shards again, so a second one is already rare.
+const REDIRECTS_MAX: u32 = 3;
+
 /// Sends control requests to a shard.
 #[derive(Clone, Debug)]
 pub struct Control {
@@ -87,20 +90,37 @@ impl Control {
         &self,
         request: impl FnOnce(Reply<T>) -> Request,
     ) -> Result<T, ControlError> {
-        Ok(self.call(request).await?)
+        Ok(self.call_once(request).await.0?)
     }
 
-    /// Like [`Self::ask`], with the reason of an error.
+    /// Like [`Self::ask`], with the reason of an error. Repeats a request that reached the wrong shard, which happens
+    /// when another request opens the export or its group meanwhile.
     pub(crate) async fn call<T>(
         &self,
-        request: impl FnOnce(Reply<T>) -> Request,
+        request: impl FnOnce(Reply<T>) -> Request + Clone,
     ) -> Result<T, RequestError> {
-        let ((reply, answer), (responder, mut reason)) = (oneshot::channel(), Responder::new());
+        let mut redirects = 0;
+        loop {
+            match self.call_once(request.clone()).await {
+                (Err(_), true) if redirects < REDIRECTS_MAX => redirects += 1,
+                (answer, _) => return answer,
+            }
+        }
+    }
+
+    /// Also returns whether the request was misrouted.
+    async fn call_once<T>(
+        &self,
+        request: impl FnOnce(Reply<T>) -> Request,
+    ) -> (Result<T, RequestError>, bool) {
+        let ((reply, answer), (responder, mut details)) = (oneshot::channel(), Responder::new());
         self.pass(request(reply), responder).await;
-        let answer = answer
-            .await
-            .map_err(|_gone| RequestError::shutting_down())?;
-        answer.map_err(|error| RequestError::from(error).because(reason.try_recv().ok()))
+        let Ok(answer) = answer.await else {
+            return (Err(RequestError::shutting_down()), false);
+        };
+        let details = details.try_recv().unwrap_or_default();
+        let answer = answer.map_err(|error| RequestError::from(error).because(details.reason));
+        (answer, details.is_misrouted)
     }
 
     /// Forwards a request with its own reply channel. If the shard has stopped, the requester sees that channel close.

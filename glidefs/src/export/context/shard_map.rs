@@ -65,6 +65,22 @@ impl Drop for Claim {
     }
 }
 
+/// The shard that a request about one name was sent to.
+#[derive(Debug)]
+pub(crate) struct Route {
+    map: ShardMap,
+    name: String,
+    pub(crate) shard: usize,
+}
+
+impl Route {
+    /// Whether the name has since been confirmed to be on another shard.
+    pub(crate) fn is_outdated(&self) -> bool {
+        let home = self.map.board().homes.get(&self.name).copied();
+        home.is_some_and(|home| home.is_known && home.shard != self.shard)
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Home {
     shard: usize,
@@ -168,6 +184,15 @@ impl ShardMap {
     /// The shard to route the name to. Assigns a new name tentatively.
     pub fn home(&self, name: &str) -> usize {
         self.board().home(name)
+    }
+
+    /// Like [`Self::home`], for a caller that checks later whether that was right.
+    pub(crate) fn route(&self, name: &str) -> Route {
+        Route {
+            map: self.clone(),
+            name: name.to_owned(),
+            shard: self.home(name),
+        }
     }
 
     /// If `cache` belongs to another shard, assigns `names` to it and returns true.
