@@ -1,4 +1,4 @@
-# Adapts the runner of a microvm.nix system to Blixard, and describes the resources that the runner needs.
+# Adapts the runner of a microvm.nix system to Blixard. system.nix supplies the arguments.
 #
 # blixardd starts `bin/microvm-run` as an unprivileged user, in a directory that contains:
 #   disk0, disk1, ...    the volumes, in order, all zeros when new
@@ -6,72 +6,23 @@
 #   extra-args           hypervisor arguments for the network card and the guest agent's channel
 #   devices.json         the same devices for Firecracker, which has no such arguments
 # The hypervisor creates its API socket there as `control`.
-{ hypervisor }: system:
+#
+# A change to the derivation reboots every existing VM at its next apply.
+{ system, lib, force, extend, architecture, dhcp, ... }:
 let
-  inherit (builtins) any elem head length;
-  inherit (system.pkgs or system._module.args.pkgs) lib stdenv;
-
-  # Outranks mkForce. At equal priority, the module system would concatenate the flake's lists with these.
-  force = lib.mkOverride 1;
-  extend = base: config: base.extendModules { modules = [{ _file = "Blixard's runner adapter"; inherit config; }]; };
-
-  # The hypervisor is selected first, because the flake's other options may depend on it.
-  selected = if hypervisor == null then system else extend system { microvm.hypervisor = force hypervisor; };
-  declared = selected.config.microvm;
+  inherit (builtins) any;
+  declared = system.config.microvm;
   pkgs = declared.vmHostPackages;
   uses = name: declared.hypervisor == name;
-  architecture = head (builtins.split "-" stdenv.hostPlatform.system);
-  runner = (extend selected (lib.mkMerge [ contract labels dhcp perHypervisor.${declared.hypervisor} ])).config.microvm.declaredRunner;
+  runner = (extend system (lib.mkMerge [
+    contract
+    labels
+    (lib.mkIf (declared.interfaces != [ ]) dhcp)
+    perHypervisor.${declared.hypervisor}
+  ])).config.microvm.declaredRunner;
 
-  description = {
-    derivation = runner.drvPath;
-    inherit (declared) hypervisor;
-    inherit architecture;
-    cpus = declared.vcpu;
-    memory_mb = declared.mem;
-    volumes = map (volume: { inherit (volume) image; size_mb = volume.size; }) declared.volumes;
-    shares = map
-      (share: { inherit (share) source; target = share.mountPoint; read_only = share.readOnly || share.source == "/nix/store"; })
-      declared.shares;
-    interface = if declared.interfaces == [ ] then null else if (head declared.interfaces).type == "user" then "user" else "tap";
-    ports = map (port: { listen = port.host.port; to = port.guest.port; }) declared.forwardPorts;
-  };
-
-  refusal =
-    if !(system ? extendModules && system ? config.microvm.declaredRunner) then
-      "this is not a microvm.nix system: add `microvm.nixosModules.microvm` to the modules of `nixosSystem`"
-    else if !(declared ? extraArgsScript && declared ? vmHostPackages && declared ? firecracker.package) then
-      "this version of microvm.nix is too old: run `nix flake update`"
-    else if !(perHypervisor ? ${declared.hypervisor}) then
-      "Blixard cannot run ${declared.hypervisor}: pass --hypervisor with one of ${toString (builtins.attrNames perHypervisor)}"
-    else if !elem architecture [ "x86_64" "aarch64" ] then
-      "Blixard cannot run ${architecture} guests: set `system` to x86_64-linux or aarch64-linux"
-    else if length declared.interfaces > 1 then
-      "a Blixard VM has at most one network interface: keep one entry in `microvm.interfaces`"
-    else if declared.devices != [ ] then
-      "Blixard does not pass host devices to a runner: remove `microvm.devices`"
-    else if declared.graphics.enable then
-      "Blixard nodes have no display: remove `microvm.graphics.enable`"
-    else if declared.hotplugMem != 0 then
-      "Blixard reserves a fixed amount of memory: remove `microvm.hotplugMem` and raise `microvm.mem`"
-    else if declared.credentialFiles or { } != { } then
-      "a runner cannot read credentials from its node: remove `microvm.credentialFiles` and keep the files on a volume"
-    else if declared.vsock.ssh.enable or false then
-      "Blixard uses vsock for its guest agent: remove `microvm.vsock.ssh.enable` and use `blixard vm exec`"
-    else if any (volume: !(builtins.tryEval volume.size).success || volume.size < 1) declared.volumes then
-      "Blixard needs the size of every volume: set `size`, in MiB, on each entry of `microvm.volumes`"
-    else if declared.shares != [ ] && (uses "firecracker" || uses "kvmtool") then
-      "${declared.hypervisor} has no virtiofs: remove `microvm.shares`, which moves the Nix store to a disk, or pass --hypervisor qemu"
-    else if any (share: !lib.hasPrefix "/" share.source) declared.shares then
-      "a share has a relative `source`: make it absolute, or move the data to `microvm.volumes`"
-    else if any (port: port.from != "host" || port.proto != "tcp") declared.forwardPorts then
-      "Blixard forwards only TCP ports from the host: remove the other entries of `microvm.forwardPorts`"
-    # Ignoring the address could expose a port that the flake binds to loopback.
-    else if any (port: !elem port.host.address [ "" "0.0.0.0" ]) declared.forwardPorts then
-      "forwarded ports listen on the node's `ports_on` address: remove `host.address` from `microvm.forwardPorts`"
-    else if runner.hypervisor or declared.hypervisor != declared.hypervisor then
-      "`microvm.declaredRunner` does not run ${declared.hypervisor}: remove it and set `microvm.hypervisor`"
-    else null;
+  hasVirtiofsOptions = share:
+    share.cache or "auto" != "auto" || !(share.posixAcl or true) || share.extraArgs or [ ] != [ ] || share.securityModel or "none" != "none";
 
   disks = lib.imap0 (index: volume: volume // { image = "disk${toString index}"; imageType = "raw"; }) declared.volumes;
 
@@ -132,19 +83,6 @@ let
       fi
     '';
 
-  # The MAC is assigned at run time. networkd applies only the first file that matches a link, hence the name.
-  dhcp = lib.mkIf (declared.interfaces != [ ]) {
-    networking.useDHCP = force false;
-    networking.dhcpcd.enable = force false;
-    systemd.network.enable = force true;
-    systemd.network.networks."00-blixard" = {
-      # Bridges and veth pairs inside the guest have a kind. Cards do not.
-      matchConfig = { Type = "ether"; Kind = "!*"; };
-      networkConfig.DHCP = "ipv4";
-      dhcpV4Config = { ClientIdentifier = "mac"; UseDomains = true; UseMTU = true; };
-    };
-  };
-
   # Replaces a hypervisor's package with a script that edits each `argument`. `previous` is the argument before it.
   rewriteArguments = name: edit:
     let inherit (declared.${name}) package;
@@ -188,4 +126,26 @@ let
     stratovirt = { };
   };
 in
-if refusal == null then description else throw refusal
+{
+  output = runner;
+  shares = map
+    (share: { inherit (share) source; target = share.mountPoint; read_only = share.readOnly || share.source == "/nix/store"; })
+    declared.shares;
+  hasAgent = system.config.services.blixard-guest.enable or false;
+  hasDhcp = declared.interfaces != [ ];
+  isIgnored = option: any (prefix: lib.hasPrefix prefix option) [ "socket" "user" "vsock." "virtiofsd." "registerWithMachined" ]
+    || option == "qemu.machine" && architecture == "x86_64" && declared.qemu.machine != "q35";
+
+  notes = map
+    (share: "the node's virtiofsd serves ${share.mountPoint} without the share's `cache`, `posixAcl`, `securityModel` and `extraArgs`")
+    (builtins.filter hasVirtiofsOptions declared.shares);
+
+  refusal =
+    if declared.shares != [ ] && (uses "firecracker" || uses "kvmtool") then
+      "${declared.hypervisor} has no virtiofs: remove `microvm.shares`, which moves the Nix store to a disk, or pass --hypervisor qemu"
+    else if any (share: !lib.hasPrefix "/" share.source) declared.shares then
+      "a share has a relative `source`: make it absolute, or move the data to `microvm.volumes`"
+    else if runner.hypervisor or declared.hypervisor != declared.hypervisor then
+      "`microvm.declaredRunner` does not run ${declared.hypervisor}: remove it and set `microvm.hypervisor`"
+    else null;
+}
