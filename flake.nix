@@ -3,8 +3,10 @@
 
   # nixos-unstable of 2026-08-02. The revision is here because the repository has no flake.lock.
   inputs.nixpkgs.url = "github:NixOS/nixpkgs/643809054d65fdd466a63e3155b8c498cb483c04";
+  # Only the check `flake-vm` uses it. As plain source, it adds none of its own inputs to a user's lock file.
+  inputs.microvm = { url = "github:microvm-nix/microvm.nix/71beea0076cd46dafcee97a5a2e7d00cbba5bd2f"; flake = false; };
 
-  outputs = { self, nixpkgs }:
+  outputs = { self, nixpkgs, ... }@inputs:
     let
       # Only the guest module also supports aarch64-linux.
       system = "x86_64-linux";
@@ -48,6 +50,9 @@
         cluster = { path = ./nix/templates/cluster; description = "Three NixOS nodes that share an S3 bucket"; };
       };
 
-      checks.${system}.nixos = pkgs.testers.runNixOSTest (import ./nix/tests/nixos.nix self);
+      checks.${system} = {
+        nixos = pkgs.testers.runNixOSTest (import ./nix/tests/nixos.nix self);
+        flake-vm = pkgs.testers.runNixOSTest (import ./nix/tests/flake-vm.nix inputs);
+      };
     };
 }

@@ -2,6 +2,7 @@
 {
   # Set this to the flake URL of Blixard's source, such as "git+file:///home/me/blixard".
   inputs.blixard.url = "BLIXARD_URL";
+  inputs.blixard.inputs.microvm.follows = "microvm";
   inputs.blixard.inputs.nixpkgs.follows = "nixpkgs";
   inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-unstable";
   inputs.microvm.url = "github:microvm-nix/microvm.nix";

@@ -3,6 +3,7 @@
 {
   # The flake URL of Blixard's source, such as "git+file:///home/me/blixard".
   inputs.blixard.url = "BLIXARD_URL";
+  inputs.blixard.inputs.microvm.follows = "microvm";
   inputs.nixpkgs.follows = "blixard/nixpkgs";
   inputs.microvm.url = "github:microvm-nix/microvm.nix";
   inputs.microvm.inputs.nixpkgs.follows = "nixpkgs";
