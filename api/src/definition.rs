@@ -107,6 +107,9 @@ pub struct VmSettings {
     /// The VM's node keeps all data of its disks cached, so that reads do not wait for the object store.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub cache_whole: bool,
+    /// For a VM from a flake: how it boots and why, then each option of the flake that does not apply.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub flake_notes: Vec<String>,
     /// Only for the template of a deployment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub autoscale: Option<Box<crate::deployment::Autoscale>>,
@@ -281,6 +284,7 @@ impl VmSettings {
                 egress: self.egress.clone(),
                 udp_ports: self.udp_ports.clone(),
                 listen_on: self.listen_on.clone(),
+                flake_notes: self.flake_notes.clone(),
                 ..other.clone()
             }
     }
@@ -294,6 +298,26 @@ impl VmSettings {
             || self.user.is_some()
             || self.needs_current_init()
             || !(self.ssh_keys.is_empty() && self.command.is_empty() && self.env.is_empty())
+    }
+
+    pub fn is_from_flake(&self) -> bool {
+        self.runner.is_some() || !self.flake_notes.is_empty()
+    }
+
+    /// Refuses the settings that a guest would ignore if it boots from the image of a flake.
+    pub fn check_for_flake(&self) -> Result<(), &'static str> {
+        let others = Self {
+            hostname: None,
+            mounts: BTreeMap::new(),
+            secret_files: BTreeMap::new(),
+            ..self.clone()
+        };
+        if others.configures_guest() {
+            return Err(
+                "a flake's guest ignores ssh_keys, user_data, command, args, env, secrets, user, restart and shares; set these in its NixOS configuration, and use `secret_files` for secrets",
+            );
+        }
+        Ok(())
     }
 
     /// Whether the init script of an image from version 0.2.0 would ignore a setting.

@@ -76,6 +76,19 @@ impl Abilities {
             .then(|| format!("its CPU lacks features that the VM has seen, such as {missing}"))
     }
 
+    /// The model that shows a guest no more than the CPU that it booted on, so that it can return there.
+    pub fn model_as_seen(&self, seen: &Cpu, cpu_model: &str) -> String {
+        let is_named = !cpu_model
+            .split(',')
+            .next()
+            .is_some_and(Self::is_pass_through);
+        let unseen = self.cpu.features.difference(&seen.features);
+        let unseen = unseen.filter(|_| !is_named);
+        unseen.fold(cpu_model.to_owned(), |model, it| {
+            format!("{model},{it}=off")
+        })
+    }
+
     /// Whether the model shows the guest all that the host's CPU has.
     pub fn is_pass_through(model: &str) -> bool {
         matches!(model, "host" | "max")

@@ -24,6 +24,8 @@ pub const COMMAND_LINE: &str = "quiet blixard.init=2";
 const SECRET_FILES_ARGUMENT: &str = "blixard.secret_files";
 /// Records a `VOLUME` of an OCI image in its kernel command line, which is the only free-form field of an [`Image`].
 const VOLUME_ARGUMENT: &str = "blixard.volume=";
+/// Starts the command line of a microvm.nix system, and lists the endings of the names of its volumes.
+const FLAKE_ARGUMENT: &str = "blixard.flake=";
 const VOLUME_ARGUMENTS_BYTES_MAX: usize = 512 + 1 + SECRET_FILES_ARGUMENT.len();
 
 /// The program that decompresses a file with this beginning, when it is run with `-dc`.
@@ -43,6 +45,12 @@ pub fn decompressor(head: &[u8]) -> Option<&'static str> {
 /// The command line of an OCI image with these volumes.
 pub fn command_line_with<'a>(volumes: impl Iterator<Item = &'a String>) -> String {
     add_volumes(format!("{COMMAND_LINE} {SECRET_FILES_ARGUMENT}"), volumes)
+}
+
+/// The command line of a microvm.nix system, whose volumes are named `VM-SUFFIX`.
+pub fn flake_command_line(suffixes: &[String], kernel_parameters: &str) -> String {
+    let suffixes = suffixes.join(",");
+    format!("{FLAKE_ARGUMENT}{suffixes} {SECRET_FILES_ARGUMENT} {kernel_parameters}")
 }
 
 /// Adds the volumes that an image's command line does not have yet.
@@ -170,6 +178,20 @@ impl Image {
     pub fn has_blixard_init(&self) -> bool {
         self.parts.contains_key(&Part::Kernel)
             && (self.command_line.starts_with(COMMAND_LINE) || self.command_line == "quiet")
+    }
+
+    /// For the image of a microvm.nix system: the suffixes of the disks that must follow its own, in order.
+    pub fn flake_volumes(&self) -> Option<Vec<&str>> {
+        let (suffixes, _) = self
+            .command_line
+            .strip_prefix(FLAKE_ARGUMENT)?
+            .split_once(' ')?;
+        Some(suffixes.split_terminator(',').collect())
+    }
+
+    /// Whether a VM can swap this image for another, and keep its other disks.
+    pub fn is_replaceable(&self) -> bool {
+        self.has_blixard_init() || self.flake_volumes().is_some()
     }
 
     pub fn supports_secret_files(&self) -> bool {

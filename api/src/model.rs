@@ -478,6 +478,8 @@ pub(crate) struct WrittenVm {
     listen_on: BTreeMap<String, std::net::IpAddr>,
     #[serde(default)]
     cache_whole: bool,
+    #[serde(default)]
+    flake_notes: Vec<String>,
     autoscale: Option<Box<crate::deployment::Autoscale>>,
 }
 
@@ -631,6 +633,7 @@ impl TryFrom<WrittenVm> for VmDefinition {
             secret_files: written.secret_files,
             listen_on: written.listen_on,
             cache_whole: written.cache_whole,
+            flake_notes: written.flake_notes,
             autoscale: written.autoscale,
         });
         let definition = Self { spec, settings };

@@ -37,12 +37,13 @@ pub trait Observer {
 impl Observer for () {}
 
 impl<'a, C: Cluster> Apply<'a, C> {
-    /// Adds the `base` image and the default network of flakes, if a VM needs them and the cluster lacks them.
+    /// Evaluates the flakes. Adds the `base` image and the default network of flakes, if a VM needs them and the cluster lacks them.
     pub async fn new(
         cluster: &'a C,
-        manifest: Manifest,
+        mut manifest: Manifest,
         options: ApplyRequest,
     ) -> Result<Self, ManifestError> {
+        Box::pin(manifest.expand_flakes(cluster)).await?;
         let mut apply = Self {
             cluster,
             manifest,

@@ -26,7 +26,7 @@ pub(crate) struct File {
     pub(crate) tables: Vec<Table>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Table {
     pub(crate) kind: &'static KindInfo,
     /// Its position among the file's tables of that kind. Beyond them if the file's text is not this table.
@@ -233,6 +233,25 @@ impl File {
         })
     }
 
+    /// Enough of the file to parse an expanded table.
+    pub(crate) fn without_text(&self) -> Self {
+        Self {
+            name: self.name.clone(),
+            root: self.root.clone(),
+            text: String::new(),
+            tables: Vec::new(),
+        }
+    }
+
+    /// Adds the file's name to an error, if several files are applied.
+    pub(crate) fn locate(&self, why: String) -> String {
+        if self.name.as_os_str().is_empty() {
+            why
+        } else {
+            format!("{}: {why}", self.name.display())
+        }
+    }
+
     /// `expanded` is the table, with any flake replaced by what it declares.
     pub(crate) fn parse<T: DeserializeOwned>(
         &self,
@@ -306,10 +325,18 @@ fn with_oci_images(mut tables: Vec<Table>) -> Vec<Table> {
 impl Table {
     /// `KIND/NAME`.
     pub(crate) fn reference(&self) -> String {
-        format!(
-            "{}/{}",
-            self.kind.name,
-            self.written["name"].as_str().unwrap_or_default()
-        )
+        format!("{}/{}", self.kind.name, self.name())
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.written["name"].as_str().unwrap_or_default()
+    }
+
+    pub(crate) fn has_flake(&self) -> bool {
+        match self.kind.name {
+            "vm" => !self.written["flake"].is_null(),
+            "deployment" => !self.written["template"]["flake"].is_null(),
+            _ => false,
+        }
     }
 }

@@ -57,8 +57,9 @@ impl Package {
                 .parse::<Name>()
                 .map_err(|error| error.to_string())?;
             (spec.runtime, spec.image) = (Some(Runtime::Image), Some(name.to_string()));
-            oci.insert(Box::new(import::Arguments::new(name, source)))
-                .resolve(root)?;
+            let image = oci.insert(Box::new(import::Arguments::new(name, source)));
+            image.resolve(root)?;
+            content = image.flake_digest().map_or(content, String::from);
         } else {
             let opened = Code::open(&root.resolve(source.as_ref())?, &mut spec, previous);
             content = opened
@@ -125,7 +126,9 @@ impl Package {
         spec: Box<FunctionSpec>,
         percent: u32,
     ) -> Result<Version, ManifestError> {
-        if let Some(oci) = &self.oci {
+        if let Some(flake) = self.oci.as_ref().filter(|it| it.flake_digest().is_some()) {
+            Box::pin(import::pull_unless_found(cluster, (**flake).clone())).await?;
+        } else if let Some(oci) = &self.oci {
             Box::pin(import::run(cluster, (**oci).clone(), None)).await?;
         } else if let Some(name) = self
             .spec

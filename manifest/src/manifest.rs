@@ -15,12 +15,16 @@ use serde_json::{Value, json};
 use crate::files::{self, File, Table};
 use crate::function::Package;
 use crate::image::import;
-use crate::{Root, nix, read_text};
+use crate::{Cluster, ManifestError, Root, nix, read_text};
 
 /// A set of resources, with the content that the cluster may need for them.
 #[derive(Debug)]
 pub struct Manifest {
     pub(crate) items: Vec<Item>,
+    /// The tables that have a `flake`, each with its file. [`Self::expand_flakes`] turns them into items.
+    flakes: Vec<(File, Table)>,
+    /// The sizes that `[[volume]]` tables declare.
+    volume_sizes: BTreeMap<String, Value>,
     origin: Option<(Root, PathBuf)>,
     pub(crate) is_pulling: bool,
 }
@@ -48,46 +52,84 @@ impl Manifest {
             .iter()
             .flat_map(|it| &it.tables)
             .filter(|it| it.kind.name == kinds::Volume::INFO.name);
-        let sizes = volumes
-            .filter_map(|it| Some((it.written["name"].as_str()?, it.written.get("size_gb")?)))
-            .collect();
-        let (mut items, mut seen) = (Vec::new(), BTreeSet::new());
+        let sizes = volumes.filter_map(|it| {
+            let (name, size) = (it.written["name"].as_str()?, it.written.get("size_gb")?);
+            Some((name.to_owned(), size.clone()))
+        });
+        let mut manifest = Self {
+            items: Vec::new(),
+            flakes: Vec::new(),
+            volume_sizes: sizes.collect(),
+            origin: Some((root.clone(), path.to_owned())),
+            is_pulling: false,
+        };
+        let mut seen = BTreeSet::new();
         for (file, table) in files
             .iter()
             .flat_map(|file| file.tables.iter().map(move |it| (file, it)))
         {
-            let mut item =
-                Item::new(file, table).map_err(|why| match file.name.as_os_str().is_empty() {
-                    true => why,
-                    false => format!("{}: {why}", file.name.display()),
-                })?;
-            restore_omissions(&mut item.declaration.spec, table, &sizes);
+            let item = if table.has_flake() {
+                file.root
+                    .forbid("a flake")
+                    .map_err(|why| file.locate(why))?;
+                manifest.flakes.push((file.without_text(), table.clone()));
+                None
+            } else {
+                Some(manifest.item(file, table, table.written.clone())?)
+            };
             if !seen.insert(table.reference()) {
                 // Several VMs may name the same OCI source.
-                let is_same = |it: &Item| match (&it.content, &item.content) {
-                    (Content::Image(old), Content::Image(new)) => {
-                        old.is_oci() && json!(old) == json!(new)
-                    }
-                    _ => false,
-                };
-                if items.iter().any(is_same) {
+                if item.is_some_and(|new| manifest.items.iter().any(|it| it.is_same_pull(&new))) {
                     continue;
                 }
-                return Err(format!(
-                    "{} `{}` is defined twice; remove or rename one definition",
-                    table.kind.name,
-                    item.declaration.name()
-                ));
+                return Err(defined_twice(table.kind.name, table.name()));
             }
-            items.push(item);
+            manifest.items.extend(item);
         }
-        let mut manifest = Self {
-            items,
-            origin: Some((root.clone(), path.to_owned())),
-            is_pulling: false,
-        };
-        manifest.follow_images();
         Ok(manifest)
+    }
+
+    fn item(&self, file: &File, table: &Table, expanded: Value) -> Result<Item, String> {
+        let mut item = Item::new(file, table, expanded).map_err(|why| file.locate(why))?;
+        restore_omissions(&mut item.declaration.spec, table, &self.volume_sizes);
+        // A VM gets the newest version of its image.
+        item.declaration.follows_image = table.kind.name == kinds::Vm::INFO.name;
+        Ok(item)
+    }
+
+    /// This needs the cluster, because a VM that exists keeps the way that it boots.
+    pub(crate) async fn expand_flakes(
+        &mut self,
+        cluster: &impl Cluster,
+    ) -> Result<(), ManifestError> {
+        for (file, table) in std::mem::take(&mut self.flakes) {
+            let mut written = table.written.clone();
+            let path = format!("/v1/{}s/{}", table.kind.name, table.name());
+            let vm = if table.kind.name == kinds::Vm::INFO.name {
+                &mut written
+            } else {
+                written["template"]["name"] = table.written["name"].clone();
+                &mut written["template"]
+            };
+            let image = match Box::pin(nix::expand_flake_in(cluster, &path, vm, &file.root)).await {
+                Err(ManifestError::Input(why)) => Err(ManifestError::Input(file.locate(why))),
+                image => image,
+            }?;
+            let item = self.item(&file, &table, written);
+            self.items.push(item.map_err(ManifestError::Input)?);
+            if let Some(image) = image.map(Item::of_flake_image) {
+                if self
+                    .items
+                    .iter()
+                    .any(|it| it.reference() == image.reference())
+                {
+                    let why = defined_twice("image", image.declaration.name());
+                    return Err(ManifestError::Input(file.locate(why)));
+                }
+                self.items.push(image);
+            }
+        }
+        Ok(())
     }
 
     pub fn of_vm(vm: VmDefinition) -> Self {
@@ -97,20 +139,19 @@ impl Manifest {
                 declaration,
                 content: Content::Vm(Box::new(vm)),
             }],
+            flakes: Vec::new(),
+            volume_sizes: BTreeMap::new(),
             origin: None,
             is_pulling: false,
         }
     }
 
-    /// Gives each container VM the newest version of its image.
-    fn follow_images(&mut self) {
-        for item in self
-            .items
-            .iter_mut()
-            .filter(|it| it.declaration.kind == kinds::Vm::INFO.name)
-        {
-            item.declaration.follows_image = true;
+    /// Adds the image from [`nix::expand_flake_in`], and gives the VM its newest version.
+    pub fn add_flake_image(&mut self, image: import::Arguments) {
+        for item in &mut self.items {
+            item.declaration.follows_image = item.declaration.kind == kinds::Vm::INFO.name;
         }
+        self.items.push(Item::of_flake_image(image));
     }
 
     /// Imports each OCI image again, although its table is unchanged: its tag may have been pushed again.
@@ -146,15 +187,16 @@ impl Manifest {
 
 impl Item {
     /// Only the kinds that name other files need more than a check.
-    fn new(file: &File, table: &Table) -> Result<Self, String> {
-        let (root, mut written, mut digest) = (&file.root, table.written.clone(), None);
+    fn new(file: &File, table: &Table, mut written: Value) -> Result<Self, String> {
+        let (root, mut digest) = (&file.root, None);
         let is = |info: blixard_api::resource::KindInfo| info.name == table.kind.name;
         let (spec, content) = if is(kinds::Image::INFO) {
             let mut image: Box<import::Arguments> = file.parse(table, &written)?;
-            // The image is imported again only when its table changes.
+            // The image is imported again only when its table or its flake changes.
             let text = toml::to_string(&image).map_err(|error| error.to_string())?;
-            digest = blake3::hash(text.as_bytes()).to_hex()[..32].parse().ok();
             image.resolve(root)?;
+            let of_table = blake3::hash(text.as_bytes()).to_hex()[..32].parse().ok();
+            digest = image.flake_digest().or(of_table);
             (json!({"name": image.name}), Content::Image(image))
         } else if is(kinds::Function::INFO) {
             let package =
@@ -170,17 +212,11 @@ impl Item {
                 .try_for_each(|it| inline(root, it))?;
             (json!(ingress), Content::None)
         } else if is(kinds::Vm::INFO) {
+            // This only drops the keys that would go with a flake.
             nix::expand_flake(&mut written, root)?;
             let vm = complete(root, file.parse(table, &written)?)?;
             (json!(vm), Content::Vm(vm))
         } else if is(kinds::Deployment::INFO) {
-            if let Some(template) = written
-                .get_mut("template")
-                .filter(|it| it.get("flake").is_some())
-            {
-                template["name"] = table.written["name"].clone();
-                nix::expand_flake(template, root)?;
-            }
             if written["replicas"].is_null() && written["min_available"].is_u64() {
                 // A placeholder that passes local validation. Only the cluster knows the replica count, so it checks
                 // `min_available`.
@@ -198,6 +234,23 @@ impl Item {
             declaration,
             content,
         })
+    }
+
+    fn of_flake_image(image: import::Arguments) -> Self {
+        let mut declaration =
+            Declaration::new(kinds::Image::INFO.name, json!({"name": image.name}));
+        declaration.digest = image.flake_digest();
+        Self {
+            declaration,
+            content: Content::Image(Box::new(image)),
+        }
+    }
+
+    fn is_same_pull(&self, other: &Self) -> bool {
+        match (&self.content, &other.content) {
+            (Content::Image(old), Content::Image(new)) => old.is_oci() && json!(old) == json!(new),
+            _ => false,
+        }
     }
 
     pub(crate) fn reference(&self) -> String {
@@ -226,6 +279,10 @@ impl Item {
     }
 }
 
+fn defined_twice(kind: &str, name: &str) -> String {
+    format!("{kind} `{name}` is defined twice; remove or rename one definition")
+}
+
 fn check(file: &File, table: &Table) -> Result<(), String> {
     macro_rules! check_each {
         ($($kind:ident)*) => {$(
@@ -240,7 +297,7 @@ fn check(file: &File, table: &Table) -> Result<(), String> {
 
 /// Removes the parser's defaults for omitted fields such as `replicas`, so that an apply keeps their current values.
 /// A disk that a `[[volume]]` declares takes that size.
-fn restore_omissions(spec: &mut Value, table: &Table, volume_sizes: &BTreeMap<&str, &Value>) {
+fn restore_omissions(spec: &mut Value, table: &Table, volume_sizes: &BTreeMap<String, Value>) {
     if let Some(fields) = spec.as_object_mut() {
         fields.retain(|name, _| {
             !table.kind.kept_fields.contains(&name.as_str()) || !table.written[name].is_null()
@@ -255,11 +312,7 @@ fn restore_omissions(spec: &mut Value, table: &Table, volume_sizes: &BTreeMap<&s
         let mut written = table.written["disks"].as_array().into_iter().flatten();
         let has_size = !table.written["flake"].is_null()
             || written.any(|it| it["name"] == disk["name"] && !it["size_gb"].is_null());
-        if let Some(size) = disk["name"]
-            .as_str()
-            .and_then(|it| volume_sizes.get(it))
-            .copied()
-        {
+        if let Some(size) = disk["name"].as_str().and_then(|it| volume_sizes.get(it)) {
             disk.insert("size_gb".to_owned(), size.clone());
         } else if !has_size {
             disk.remove("size_gb");

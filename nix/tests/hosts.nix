@@ -10,10 +10,7 @@ let
   blixard = callFlake ../../flake.nix { };
   template = name: (callFlake (blixard.templates.${name}.path + "/flake.nix") {
     microvm = (import ./microvm-stub/flake.nix).outputs { };
-    blixard.nixosModules = {
-      blixard = withBinaries "blixard" blixard.nixosModules.blixard;
-      guest = withBinaries "blixard-guest" blixard.nixosModules.guest;
-    };
+    blixard.nixosModules.blixard = withBinaries "blixard" blixard.nixosModules.blixard;
   }).nixosConfigurations;
 
   withBinaries = name: module: {
@@ -28,7 +25,7 @@ let
     inherit (config.networking) firewall;
     environment = config.environment or { };
     kernelModules = config.boot.kernelModules or [ ];
-    units = config.systemd.services;
+    units = config.systemd.services or { };
     errors = map (it: it.message) (builtins.filter (it: !it.assertion) (config.assertions or [ ]));
   };
   secret = "${work}/secret";
@@ -102,6 +99,9 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
   };
 
   # Evaluated, but not started.
+  guest = (template "vm").web.extendModules {
+    modules = [ (withBinaries "blixard-guest" blixard.nixosModules.guest) { services.blixard-guest.enable = true; } ];
+  };
   remote = host "blixard" {
     firewall.openApi = true;
     settings.api = { listen = "[::]:8443"; certificate_file = "${work}/api.crt"; key_file = secret; };

@@ -64,6 +64,12 @@ pub struct PlanDetails {
     /// The share of those pages in the cache of each node that reports on the VM.
     #[serde(default)]
     pub hot_cached_percent: std::collections::BTreeMap<Name, u64>,
+    /// The zone of each node that has the label `zone`.
+    #[serde(default)]
+    pub zones: std::collections::BTreeMap<Name, String>,
+    /// Why the first node is the best.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 impl From<Plan> for PlanDetails {
@@ -72,6 +78,8 @@ impl From<Plan> for PlanDetails {
             plan,
             hot_bytes: 0,
             hot_cached_percent: Default::default(),
+            zones: Default::default(),
+            reason: None,
         }
     }
 }

@@ -461,6 +461,7 @@ fn print_plan(context: &Context, details: &PlanDetails) {
         "CPUS FREE",
         "MEMORY MB FREE",
         "HOT CACHED",
+        "ZONE",
         "VERDICT",
     ]);
     let chosen = plan.chosen().map(|it| it.node);
@@ -480,10 +481,18 @@ fn print_plan(context: &Context, details: &PlanDetails) {
             node.free.cpus.to_string(),
             node.free.memory_mb.to_string(),
             hot_text(details, &node.name).unwrap_or_else(|| "-".to_owned()),
+            details
+                .zones
+                .get(&node.name)
+                .map_or("-", String::as_str)
+                .to_owned(),
             verdict,
         ]);
     }
     table.print();
+    if let (Some(node), Some(reason)) = (plan.chosen(), &details.reason) {
+        output::notice(&format!("Chose {}, because {reason}.", node.name));
+    }
 }
 
 /// How much of a VM's hot data a node has cached, if the VM has any.
@@ -525,6 +534,11 @@ pub(crate) async fn describe(context: &Context, name: &Name) -> Ended {
             &toml::to_string_pretty(&shown)
                 .map_err(|error| Failure::refused(format!("{error}; use --json")))?,
         );
+        if shown.settings.runner.is_some() && shown.settings.flake_notes.is_empty() {
+            output::line(
+                "# It boots through its runner, so it cannot suspend or migrate live. To convert it: blixard vm update NAME --flake FLAKE --boot image --restart\n",
+            );
+        }
         let context = &context.within(vm.value.namespace.clone());
         // Without a quorum there is no plan.
         if let Some(node) = shown

@@ -77,9 +77,35 @@ pub async fn run(
             &"its steps exceed 64 KiB; move long scripts into files",
         ));
     }
+    Box::pin(send(cluster, &name, &header, archives)).await
+}
+
+/// Like [`run`], for a flake's package or `dockerTools` image instead of a Dockerfile.
+pub async fn run_flake(
+    cluster: &impl Cluster,
+    mut recipe: Recipe,
+    reference: &str,
+) -> Result<Name, ManifestError> {
+    let name = recipe.name.parse::<Name>();
+    let name = name.map_err(|error| ManifestError::Input(error.to_string()))?;
+    let source = format!("{}{reference}", crate::nix::output::PREFIX);
+    let base = import::name_for(&source)
+        .ok_or_else(|| ManifestError::Input(format!("`{reference}` is not a flake output")))?;
+    Box::pin(import::pull(cluster, base.clone(), &source)).await?;
+    recipe.from = base.into();
+    let header = format!("{}\n", serde_json::json!(recipe));
+    Box::pin(send(cluster, &name, &header, Vec::new())).await
+}
+
+async fn send(
+    cluster: &impl Cluster,
+    name: &Name,
+    header: &str,
+    archives: Vec<std::fs::File>,
+) -> Result<Name, ManifestError> {
     let (responses, mut node) = tokio::io::split(cluster.stream("/v1/image-build").await?);
     let progress = RefCell::new(cluster.progress());
-    let show = |status| progress.borrow_mut().show(&name, status);
+    let show = |status| progress.borrow_mut().show(name, status);
     let upload = async {
         node.write_all(header.as_bytes()).await?;
         for archive in archives {

@@ -17,6 +17,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _,
 
 use super::{base, oci};
 
+use crate::nix::output::{self, Output};
 use crate::{Cluster, ManifestError, Progress, Root};
 
 const DOWNLOAD_STALL_MAX: Duration = Duration::from_secs(60);
@@ -26,8 +27,8 @@ const DOWNLOAD_STALL_MAX: Duration = Duration::from_secs(60);
 #[serde(deny_unknown_fields)]
 pub struct Arguments {
     pub(crate) name: Name,
-    /// A file or http(s) URL, which may be compressed, `-` for standard input, oci://REGISTRY/REPO:TAG, oci-archive:FILE, docker-archive:FILE or
-    /// builtin:base|nix|python|nodejs|provided|sandbox [default: an empty disk]
+    /// A file or http(s) URL, which may be compressed, `-` for standard input, oci://REGISTRY/REPO:TAG, oci-archive:FILE, docker-archive:FILE,
+    /// flake:URL#PACKAGE or builtin:base|nix|python|nodejs|provided|sandbox [default: an empty disk]
     #[arg(required_unless_present = "kernel")]
     source: Option<String>,
     /// Refuse the disk unless it has this checksum
@@ -53,6 +54,10 @@ pub struct Arguments {
     #[arg(skip)]
     #[serde(skip)]
     pub(super) login: Option<SecretValue>,
+    /// What a `flake:` source stands for. Without a source, it is a microvm.nix system.
+    #[arg(skip)]
+    #[serde(skip)]
+    output: Option<Box<Output>>,
 }
 
 impl Arguments {
@@ -67,7 +72,32 @@ impl Arguments {
             firmware: None,
             insecure: false,
             login: None,
+            output: None,
         }
+    }
+
+    /// For a Nix output that has the files `disk`, `kernel` and `initrd`.
+    pub(crate) fn of_system(name: Name, output: Output, command_line: String) -> Self {
+        Self {
+            source: None,
+            command_line: Some(command_line),
+            output: Some(Box::new(output)),
+            ..Self::new(name, String::new())
+        }
+    }
+
+    /// Identifies the content of a flake's image, so that an unchanged one is not imported again.
+    pub(crate) fn flake_digest(&self) -> Option<Name> {
+        let settings = serde_json::json!([self.kernel, self.initrd, self.command_line]);
+        Some(self.output.as_ref()?.digest(&settings.to_string()))
+    }
+
+    fn evaluate_flake(&mut self, root: &Root) -> Result<(), String> {
+        let source = self.source.as_deref().filter(|_| self.output.is_none());
+        if let Some(reference) = source.and_then(|it| it.strip_prefix(output::PREFIX)) {
+            self.output = Some(Box::new(Output::evaluate(reference, root)?));
+        }
+        Ok(())
     }
 
     pub(crate) fn is_oci(&self) -> bool {
@@ -87,7 +117,9 @@ impl Arguments {
         {
             root.forbid("a kernel or initrd that is not a file of its repository")?;
         }
-        for text in [&mut self.source, &mut self.kernel, &mut self.initrd]
+        self.evaluate_flake(root)?;
+        let source = self.source.as_mut().filter(|_| self.output.is_none());
+        for text in [source, self.kernel.as_mut(), self.initrd.as_mut()]
             .into_iter()
             .flatten()
         {
@@ -110,12 +142,21 @@ impl Arguments {
         Ok(())
     }
 
-    /// Turns a built-in or OCI source into files, which last as long as the returned directory.
+    /// Turns a built-in, OCI or flake source into files, which last as long as the returned directory.
     fn build(
         &mut self,
         mut progress: impl Progress,
     ) -> Result<Option<tempfile::TempDir>, Box<dyn std::error::Error>> {
-        let Some(source) = self
+        if let (None, Some(system)) = (&self.source, &self.output) {
+            progress.show(&self.name, "building the flake".to_owned());
+            // Nix has a progress display of its own.
+            drop(progress);
+            let directory = system.build()?;
+            [self.source, self.kernel, self.initrd] = ["disk", "kernel", "initrd"]
+                .map(|it| Some(directory.join(it).display().to_string()));
+            return Ok(None);
+        }
+        let Some(mut source) = self
             .source
             .clone()
             .filter(|it| it.starts_with(base::PREFIX) || oci::is_source(it))
@@ -129,6 +170,12 @@ impl Arguments {
             );
         }
         let directory = base::work_directory()?;
+        if let Some(output) = &self.output {
+            source = format!(
+                "docker-archive:{}",
+                output.archive(directory.path())?.display()
+            );
+        }
         let mut show = |status: &str| progress.show(&self.name, status.to_owned());
         show("building the image");
         base::build(
@@ -191,10 +238,19 @@ pub async fn pull_again(
         .map(drop)
 }
 
-pub(super) async fn pull_unless_found(
+/// Imports an image, unless the cluster has pulled it or imported the same build of a flake.
+pub async fn pull_unless_found(
     cluster: &impl Cluster,
-    arguments: Arguments,
+    mut arguments: Arguments,
 ) -> Result<(), ManifestError> {
+    arguments
+        .evaluate_flake(&Root::working_directory())
+        .map_err(ManifestError::Input)?;
+    let digest = arguments.flake_digest();
+    let is_remote = arguments
+        .source
+        .as_ref()
+        .is_some_and(|it| it.contains("://"));
     match cluster
         .call::<Image>(
             hyper::Method::GET,
@@ -203,14 +259,8 @@ pub(super) async fn pull_unless_found(
         )
         .await
     {
-        Ok(_)
-            if arguments
-                .source
-                .as_ref()
-                .is_some_and(|it| it.contains("://")) =>
-        {
-            Ok(())
-        }
+        Ok(newest) if digest.is_some() && newest.origin == digest => Ok(()),
+        Ok(_) if digest.is_none() && is_remote => Ok(()),
         Err(error) if !error.is_absent() => Err(error.into()),
         _ => Box::pin(run(cluster, arguments, None)).await.map(drop),
     }
@@ -233,6 +283,10 @@ pub async fn run(
     cluster
         .call::<Vec<Image>>(hyper::Method::GET, "/v1/images", None)
         .await?;
+    arguments
+        .evaluate_flake(&Root::working_directory())
+        .map_err(ManifestError::Input)?;
+    let origin = origin.or(arguments.flake_digest());
     let _files = arguments.build(cluster.progress()).map_err(|error| {
         ManifestError::Failed(format!("cannot build image `{}`: {error}", arguments.name))
     })?;

@@ -23,7 +23,9 @@ pub(super) const ARCHIVES: [&str; 2] = ["oci-archive:", "docker-archive:"];
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 pub(crate) fn is_source(source: &str) -> bool {
-    reference(source).is_some() || ARCHIVES.iter().any(|it| source.starts_with(it))
+    reference(source).is_some()
+        || source.starts_with(crate::nix::output::PREFIX)
+        || ARCHIVES.iter().any(|it| source.starts_with(it))
 }
 
 fn reference(source: &str) -> Option<&str> {

@@ -10,7 +10,6 @@
     forwardPorts = [{ host.port = 8000; guest.port = 80; }];
   };
 
-  services.blixard-guest.enable = true;
   services.nginx = {
     enable = true;
     virtualHosts.web.locations."/".return = "200 hello";

@@ -1,4 +1,4 @@
-# The microvm.nix options that manifest/src/nix/runner.nix reads, and a runner that starts the host's QEMU without KVM.
+# The microvm.nix options that manifest/src/nix reads, a runner that starts the host's QEMU without KVM, and a stand-in guest.
 # The derivations use the host's tools, from `microvm.stubPath`, so they build only with `sandbox = false`.
 { config, lib, pkgs, ... }:
 let
@@ -16,17 +16,22 @@ let
     for name in bash cat cmp dd mkfs.ext4 qemu-system-x86_64 rm socat; do ln -s "$(command -v $name)" $out/bin; done
   '';
   writeShellScript = name: text: build name { text = "#!${tools}/bin/bash\n${text}"; } "printenv text >$out; chmod +x $out";
+  linkFarm = name: links: build name { } ("mkdir $out\n" + lib.concatMapStrings (link: "ln -s ${link.path} $out/${link.name}\n") links);
+
+  # Only the adapter for an image defines `storeOnDisk`.
+  standIn = lib.optionalAttrs (config.microvm.standIn or null != null && config.microvm.storeOnDisk or false)
+    (import ./stand-in.nix { inherit build config lib; inherit (cfg) volumes; });
 
   withDefaults = name: defaults: map (entry: lib.mkMerge [ defaults entry ]) (config.microvm.${name} or [ ]);
   cfg = {
     hypervisor = "qemu"; vcpu = 1; mem = 512; hotplugMem = 0; socket = "stub.sock"; preStart = ""; extraArgsScript = null;
-    kernel = "/no-kernel"; initrdPath = "/no-initrd"; kernelParams = [ ]; interfaces = [ ]; devices = [ ];
+    storeDisk = "/no-disk"; kernel = "/no-kernel"; initrdPath = "/no-initrd"; kernelParams = [ ]; interfaces = [ ]; devices = [ ];
     graphics.enable = false; firecracker.package = null; qemu = { machine = "microvm"; machineOpts = null; };
-  } // config.microvm // {
+  } // config.microvm // standIn // {
     volumes = withDefaults "volumes" { autoCreate = true; fsType = "ext4"; label = null; mkfsExtraArgs = [ ]; };
     shares = withDefaults "shares" { readOnly = false; };
     forwardPorts = withDefaults "forwardPorts" { from = "host"; proto = "tcp"; host.address = ""; };
-    vmHostPackages = pkgs // { inherit writeShellScript; coreutils = tools; diffutils = tools; e2fsprogs = tools; };
+    vmHostPackages = pkgs // { inherit linkFarm writeShellScript; coreutils = tools; diffutils = tools; e2fsprogs = tools; };
     declaredRunner = build "microvm-qemu" { inherit run shutdown; } ''
       mkdir -p $out/bin $out/share/microvm
       ln -s $run $out/bin/microvm-run

@@ -6,12 +6,16 @@ let
   merge = old: new:
     if isAttrs old && isAttrs new && !(new ? outPath || new ? _override) then old // mapAttrs (key: merge (old.${key} or null)) new
     else if isList old && isList new then old ++ new
+    # An option whose mkIf is false.
+    else if isList old && new == { } then old
     else new;
 
   unwrapOverrides = value:
     value._override or (if isAttrs value && !(value ? outPath) then mapAttrs (_: unwrapOverrides) value else value);
 
   nixosDefaults = {
+    boot.initrd.systemd.enable = true;
+    system.boot.loader.kernelFile = "kernel";
     networking.nftables = { enable = false; flushRuleset = false; };
     nix = { enable = true; package = pkgs.nix; };
     systemd.package = pkgs.systemd;
@@ -51,6 +55,7 @@ let
     mkIf = condition: value: if condition then value else { };
     mkMerge = foldl' merge { };
 
+    attrByPath = path: default: set: if path == [ ] then set else if set ? ${head path} then attrByPath (tail path) default set.${head path} else default;
     concatMapStrings = function: list: concatStringsSep "" (map function list);
     escapeShellArg = text: "'${replaceStrings [ "'" ] [ "'\\''" ] text}'";
     escapeShellArgs = list: toString (map escapeShellArg list);
@@ -72,6 +77,7 @@ let
     removePrefix = prefix: text: substring (stringLength prefix) (stringLength text) text;
     splitString = separator: text: filter isString (split "[${separator}]" text);
     subtractLists = unwanted: filter (it: !elem it unwanted);
+    toList = value: if isList value then value else [ value ];
     unique = foldl' (seen: it: seen ++ optional (!elem it seen) it) [ ];
   };
 in

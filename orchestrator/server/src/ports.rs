@@ -264,9 +264,7 @@ async fn forward(
     let connected = match handler {
         Handler::Vm(name, port, gate) => connect(node, name, *port, gate, &client).await,
         Handler::Service(balancer) => balancer
-            .connect(&node.cluster, |it| async move {
-                node.connect_endpoint(&it).await
-            })
+            .connect(node, |it| async move { node.connect_endpoint(&it).await })
             .await
             .map_err(|error| error.message),
         Handler::Ingress(ingress) => {

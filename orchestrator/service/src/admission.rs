@@ -98,7 +98,23 @@ pub(super) fn check_init(
         .disks
         .first()
         .and_then(|it| state.image(images.get(&it.name)?));
-
+    if let Some((image, volumes)) = image.and_then(|it| Some((it, it.flake_volumes()?))) {
+        settings.check_for_flake()?;
+        // The guest finds its volumes by position, so it would mount one in the place of another.
+        let mut disks = spec.disks.iter().skip(1);
+        let has_next = |suffix: &&str| {
+            let ending = format!("-{suffix}");
+            disks
+                .next()
+                .is_some_and(|it| it.name.as_str().ends_with(&ending))
+        };
+        if !volumes.iter().all(has_next) {
+            return Err(format!(
+                "the flake of image `{image}` needs the disks NAME-{} after its own, in that order; change `microvm.volumes` instead",
+                volumes.join(", NAME-")
+            ));
+        }
+    }
     match image.filter(|it| it.command_line == "quiet" && settings.needs_current_init()) {
         Some(image) => Err(format!(
             "image `{image}` was built by an earlier version, which has no `mounts`, `args` or `restart`; import it again (for `base`: `blixard image import base builtin:base`), and create the VM from the new version"

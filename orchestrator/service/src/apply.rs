@@ -211,14 +211,14 @@ impl<'a> Planner<'a> {
         let key = self.declare::<K>(declaration)?;
         step.outcome.kept = self.look(|state| kept_fields::<K>(state, &key, &declaration.spec));
         let named = parse::<K>(with_fields(&declaration.spec, &step.outcome.kept))?;
-        let follow = move |state: &State, spec: &mut K::Spec| {
+        let follow = move |state: &State, spec: &mut K::Spec, declared: &K::Spec| {
             if declaration.follows_image {
-                K::follow_image(state, spec);
+                K::follow_image(state, spec, declared);
             }
         };
         let (mut spec, footprint) = self.look(|state| -> Result<_> {
             let mut spec = resolve::<K>(state, caller, named.clone(), written)?;
-            follow(state, &mut spec);
+            follow(state, &mut spec, &named);
             let footprint = authorize::<K>(state, caller, &spec)?;
             let diff = K::diff(state, &spec, declaration, &request.resources);
             (step.outcome.action, step.outcome.changes) = (diff.action, diff.changes);
@@ -255,8 +255,10 @@ impl<'a> Planner<'a> {
         }
         if !request.dry_run && !step.outcome.is_left {
             step.write = Some(Box::pin(async move {
-                let mut spec = node.admit_spec::<K>(caller, named, written).await?;
-                node.cluster.known().look(|state| follow(state, &mut spec));
+                let mut spec = node.admit_spec::<K>(caller, named.clone(), written).await?;
+                node.cluster
+                    .known()
+                    .look(|state| follow(state, &mut spec, &named));
                 if let Some(command) = release {
                     node.cluster.commit(None, command).await?;
                 }

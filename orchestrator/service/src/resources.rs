@@ -79,8 +79,8 @@ pub trait Rules: Stored + Sized {
     /// Fills in defaults. `written` is the declaration of an apply, which shows the fields that were omitted.
     fn complete(_state: &State, _spec: &mut Self::Spec, _written: Option<&Value>) {}
 
-    /// For a declaration with `follows_image`, after [`Self::complete`].
-    fn follow_image(_state: &State, _spec: &mut Self::Spec) {}
+    /// For a declaration with `follows_image`, after [`Self::complete`]. `declared` is the spec before that.
+    fn follow_image(_state: &State, _spec: &mut Self::Spec, _declared: &Self::Spec) {}
 
     fn validate(_state: &State, _spec: &Self::Spec) -> Result<()> {
         Ok(())

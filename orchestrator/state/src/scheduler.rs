@@ -9,12 +9,15 @@
 //!
 //! The divisor applies only to a fork's first start. Warming one more node with an image benefits all later forks, so
 //! they spread.
+//!
+//! Zones come first: replicas spread over them, and a VM that fails over or migrates stays in its own if it can.
 
 pub(crate) mod explain;
 pub mod reconcile;
 #[cfg(test)]
 mod tests;
 pub mod warmth;
+mod zones;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,6 +69,7 @@ pub fn plan_with(state: &State, warmth: &Warmth, vm: &Vm) -> Plan {
         }
     });
     let mut nodes: Vec<Verdict> = verdicts.collect();
+    let zone = zones::to_stay_in(state, vm);
     nodes.sort_by_cached_key(|it| {
         let rank = preferred
             .iter()
@@ -74,6 +78,7 @@ pub fn plan_with(state: &State, warmth: &Warmth, vm: &Vm) -> Plan {
         (
             it.why_not.is_some(),
             rank,
+            zone.is_some() && state.zone(it.node) != zone,
             !it.is_near,
             Reverse(it.free.memory_mb),
             it.node,
@@ -85,6 +90,13 @@ pub fn plan_with(state: &State, warmth: &Warmth, vm: &Vm) -> Plan {
 /// Like [`plan_with`], with the hot data of each node.
 pub fn plan_details(state: &State, warmth: &Warmth, vm: &Vm) -> PlanDetails {
     let mut details = PlanDetails::from(plan_with(state, warmth, vm));
+    let chosen = details.plan.chosen();
+    details.reason = chosen.map(|it| explain::reason(state, warmth, vm, it.node));
+    let zones = state
+        .nodes
+        .iter()
+        .filter_map(|(id, node)| Some((node.name.clone(), state.zone(*id)?.to_string())));
+    details.zones = zones.collect();
     for (node, cached) in warmth.of(state, vm) {
         details.hot_bytes = cached.hot_bytes;
         let name = state.nodes.get(&node).map(|it| it.name.clone());
@@ -150,7 +162,7 @@ fn preferred(state: &State, vm: &Vm, cached: &BTreeMap<NodeId, Cached>) -> Vec<N
     {
         return vec![node];
     }
-    // Replicas spread out, so that a node failure leaves some running.
+    // Replicas spread out, so that the failure of a zone or a node leaves some running.
     if vm.guest.deployment.is_some() {
         let is_sibling = |it: &&Vm| {
             it.guest.deployment == vm.guest.deployment
@@ -158,17 +170,24 @@ fn preferred(state: &State, vm: &Vm, cached: &BTreeMap<NodeId, Cached>) -> Vec<N
                 && it.guest.retired_ms.is_none()
         };
         let mut nodes: Vec<NodeId> = state.by_room().map(|it| it.1).filter(may).collect();
+        let siblings = |node: NodeId| state.on(node).filter(is_sibling).count();
+        let mut in_zone = BTreeMap::<_, usize>::new();
+        for node in state.nodes.keys() {
+            *in_zone.entry(state.zone(*node)).or_default() += siblings(*node);
+        }
         nodes.sort_by_cached_key(|node| {
             (
-                state.on(*node).filter(is_sibling).count(),
+                in_zone[&state.zone(*node)],
+                siblings(*node),
                 Reverse(cached.get(node).map(|it| it.weighted_bytes)),
             )
         });
         return nodes;
     }
-    let warm = cached
-        .iter()
-        .filter(|(node, it)| it.weighted_bytes > 0 && may(node));
+    let zone = zones::to_stay_in(state, vm);
+    let warm = cached.iter().filter(|(node, it)| {
+        it.weighted_bytes > 0 && may(node) && (zone.is_none() || state.zone(**node) == zone)
+    });
     let warm: Vec<(NodeId, u64)> = warm.map(|(node, it)| (*node, it.weighted_bytes)).collect();
     let Some(warmest) = warm.iter().map(|(_, bytes)| *bytes).max() else {
         return Vec::new();
@@ -215,7 +234,12 @@ fn image(vm: &Vm) -> Option<&str> {
 
 /// The best node if caches are ignored.
 fn baseline(state: &State, vm: &Vm, skipped: &BTreeSet<NodeId>) -> Option<NodeId> {
-    let may = |node: &NodeId| !skipped.contains(node) && why_not(state, vm, *node).is_none();
+    let zone = zones::to_stay_in(state, vm);
+    let may = |node: &NodeId| {
+        !skipped.contains(node)
+            && (zone.is_none() || state.zone(*node) == zone)
+            && why_not(state, vm, *node).is_none()
+    };
     let near = near(state, vm).into_iter().filter(may);
     let nearest = near.min_by_key(|node| (Reverse(free(state, *node).memory_mb), *node));
     if nearest.is_some() {

@@ -125,6 +125,8 @@ pub struct Devices {
     pub has_io_thread: bool,
     /// The queue pairs of the tap device, which the kernel then serves where it can. `None` is one pair, served by the hypervisor.
     pub network_queues: Option<u32>,
+    /// The tap device lacks the offloads that depend on the node's kernel.
+    pub has_portable_offloads: bool,
     /// The host's devices to pass through.
     pub pci: Vec<blixard_api::hardware::PciAddress>,
 }

@@ -29,6 +29,8 @@ cat >flake/flake.nix <<END
         modules = [ microvm.nixosModules.microvm { microvm = web // options; } ];
       };
       web = {
+        # An image cannot express this, so these VMs get runners.
+        preStart = "true";
         vcpu = 2;
         mem = 192;
         kernel = ./kernel;
@@ -40,6 +42,7 @@ cat >flake/flake.nix <<END
     in {
       nixosConfigurations.web = vm { };
       nixosConfigurations.router = vm { interfaces = web.interfaces ++ web.interfaces; };
+      nixosConfigurations.user = vm { interfaces = [ ]; };
       nixosConfigurations.shared = vm { shares = [{ source = "$WORK/flake"; mountPoint = "/mnt"; tag = "host"; }]; };
     };
 }

@@ -24,6 +24,7 @@ in_flake blixard apply --dry-run -f blixard.toml
 blixard cluster drain n2
 in_flake blixard vm create web --flake .#web
 blixard cluster drain n2 --undo
+blixard describe web | grep 'because the flake has `microvm.preStart`'
 prints n1 field web node
 prints 2 field web spec.cpus
 prints 192 field web spec.memory_mb
@@ -62,6 +63,7 @@ on 2 test -x "$runner/bin/microvm-run"
 
 step 'refused flakes'
 refuses 'at most one network interface' in_flake blixard vm create router --flake .#router
+refuses 'need the guest agent' in_flake blixard vm create user --flake .#user --port 8080:80
 refuses '--allow-host-paths' in_flake blixard vm create shared --flake .#shared
 in_flake blixard vm create shared --flake .#shared --allow-host-paths --dry-run
 refuses 'install Nix' in_flake PATH="$BIN" blixard vm create other --flake .#web
@@ -89,11 +91,11 @@ blixard vm export-flake plain 2>&1 >/dev/null | grep 'Replace BLIXARD_URL'
 nix registry add blixard "path:$WORK/source"
 blixard vm export-flake plain >exported/flake.nix
 locks exported
-for template in vm cluster; do
-    nix flake new -t "blixard#$template" "from-$template"
-    sed -i "s|BLIXARD_URL|path:$WORK/source|" "from-$template/flake.nix"
-    locks "from-$template"
-done
+for template in vm cluster; do nix flake new -t "blixard#$template" "from-$template"; done
+sed -i "s|BLIXARD_URL|path:$WORK/source|" from-cluster/flake.nix
+locks from-cluster
+use_stubs from-vm
+nix flake lock "path:$WORK/from-vm"
 
 step 'resources in a Nix file'
 echo '{ network = map (name: { inherit name; }) [ "a" ]; }' >cluster.nix

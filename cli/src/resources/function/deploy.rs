@@ -13,7 +13,7 @@ use crate::{Context, Ended, Failure, output};
 pub(crate) struct Deploy {
     #[arg(value_parser = |it: &str| function_name(it).map(|_| it.to_owned()))]
     name: String,
-    /// A .nix, .py or .js file, a directory, a .zip, an executable, oci://REGISTRY/REPO:TAG or image:IMAGE
+    /// A .nix, .py or .js file, a directory, a .zip, an executable, oci://REGISTRY/REPO:TAG, flake:URL#PACKAGE or image:IMAGE
     source: String,
     /// The new version's share of the traffic
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=100))]

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use blixard_api::egress::Destination;
 use blixard_api::model::Name;
 use blixard_api::sandbox::Recipe;
+use blixard_manifest::image::build;
 
 use crate::{Context, Ended, input};
 
@@ -18,6 +19,9 @@ pub(crate) struct Build {
     /// [default: Dockerfile in the directory]
     #[arg(short, long, value_name = "DOCKERFILE")]
     file: Option<PathBuf>,
+    /// Build from a flake's package or dockerTools image, such as .#tools, instead of a Dockerfile
+    #[arg(long, conflicts_with_all = ["directory", "file", "target", "build_arg"])]
+    flake: Option<String>,
     /// The stage to build [default: the last]
     #[arg(long, value_name = "STAGE")]
     target: Option<String>,
@@ -57,13 +61,18 @@ impl Build {
                 .unwrap_or_else(|| self.directory.join("Dockerfile")),
             self.build_arg.into_iter().collect(),
         );
-        let vm = Box::pin(blixard_manifest::image::build::run(
-            context,
-            recipe,
-            (&self.directory, &file),
-            &arguments,
-        ))
-        .await?;
+        let vm = match &self.flake {
+            Some(flake) => Box::pin(build::run_flake(context, recipe, flake)).await?,
+            None => {
+                Box::pin(build::run(
+                    context,
+                    recipe,
+                    (&self.directory, &file),
+                    &arguments,
+                ))
+                .await?
+            }
+        };
         context.print(
             &serde_json::json!({"name": name, "template_vm": vm}),
             &format!("{name}: built as an image, and as a sandbox template (VM {vm})"),

@@ -4,7 +4,7 @@ use blixard_api::definition::VmDefinition;
 use blixard_api::image::Image;
 use blixard_api::model::Name;
 use blixard_api::resources::{Done, Wanted};
-use blixard_manifest::image::base;
+use blixard_manifest::image::{base, import};
 use blixard_manifest::nix;
 use clap::Args;
 use hyper::Method;
@@ -29,7 +29,15 @@ pub(crate) struct Create {
 
 impl Create {
     pub(super) async fn run(&self, context: &Context) -> Ended {
-        let mut vm = Box::new(self.settings.definition(self.settings.table(&self.name)?)?);
+        let (table, flake) = Box::pin(self.settings.expanded_table(context, &self.name)).await?;
+        let mut vm = Box::new(self.settings.definition(table)?);
+        match flake {
+            Some(_) if self.dry_run => vm.spec.disks[0].from = None,
+            // A new version would reach the existing VM at its next apply. The create below reports the conflict.
+            Some(_) if Box::pin(exists(context, &self.name)).await => {}
+            Some(image) => Box::pin(import::pull_unless_found(context, *image)).await?,
+            None => {}
+        }
         match &self.settings.image {
             Some((_, Some(_))) if self.dry_run => vm.spec.disks[0].from = None,
             _ => self.settings.import_image(context).await?,
@@ -76,6 +84,12 @@ impl Create {
         }
         Ok(())
     }
+}
+
+async fn exists(context: &Context, name: &Name) -> bool {
+    let path = format!("/v1/vms/{name}?for_change=true");
+    let found = context.ask::<serde_json::Value>(Method::GET, &path, None);
+    found.await.is_ok()
 }
 
 /// Reports each `VOLUME` of an OCI image that would be on the root disk. If there is only one, the VM's only other disk gets it.

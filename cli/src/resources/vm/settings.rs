@@ -116,6 +116,9 @@ pub(super) struct Settings {
     /// Build and run a microvm.nix configuration, such as .#web
     #[arg(long, conflicts_with_all = ["image", "kernel", "cpus", "memory", "disks", "shares", "command_line"])]
     flake: Option<String>,
+    /// Boot the flake from an image, which can suspend and migrate, or through its runner [default: as before; for a new VM, an image if possible]
+    #[arg(long, requires = "flake", value_parser = ["image", "runner"])]
+    boot: Option<String>,
     /// Let the flake share directories of the node other than /nix/store
     #[arg(long, requires = "flake")]
     allow_host_paths: bool,
@@ -131,8 +134,19 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// The `[[vm]]` table with only the options that were given.
-    pub(super) fn table(&self, name: &Name) -> Result<Value, Failure> {
+    /// The `[[vm]]` table with only the options that were given and what their flake declares, and the flake's image.
+    pub(super) async fn expanded_table(
+        &self,
+        context: &Context,
+        name: &Name,
+    ) -> Result<(Value, Option<Box<import::Arguments>>), Failure> {
+        let (mut table, path) = (self.table(name)?, format!("/v1/vms/{name}"));
+        let root = Root::working_directory();
+        let image = Box::pin(nix::expand_flake_in(context, &path, &mut table, &root)).await?;
+        Ok((table, image.map(Box::new)))
+    }
+
+    fn table(&self, name: &Name) -> Result<Value, Failure> {
         let keys: Result<Vec<_>, _> = self
             .ssh_keys
             .iter()
@@ -153,6 +167,7 @@ impl Settings {
         let mut table = json!({
             "hypervisor": self.hypervisor,
             "flake": self.flake,
+            "boot": self.boot,
             "allow_host_paths": self.allow_host_paths,
             "shares": self.shares,
             "name": name,
@@ -192,7 +207,6 @@ impl Settings {
         if let Some(fields) = table.as_object_mut() {
             fields.retain(|_, it| is_given(it));
         }
-        nix::expand_flake(&mut table, &Root::working_directory()).map_err(Failure::unusable)?;
         Ok(table)
     }
 

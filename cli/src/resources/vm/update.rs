@@ -58,7 +58,10 @@ impl Update {
                 ))
             })?;
         }
-        let mut given = self.settings.table(&vm.name)?;
+        let (mut given, flake) = Box::pin(self.settings.expanded_table(context, &vm.name)).await?;
+        if flake.is_some() || given.get("runner").is_some() {
+            replace_flake(&mut table, &given);
+        }
         if let Some(Value::String(image)) = given.as_object_mut().and_then(|it| it.remove("image"))
         {
             if is_first && !self.dry_run {
@@ -74,7 +77,10 @@ impl Update {
         merge(&mut table, &given);
         let mut options = ApplyRequest::default();
         (options.dry_run, options.restart) = (self.dry_run, self.restart);
-        let manifest = Manifest::of_vm(self.settings.definition(table)?);
+        let mut manifest = Manifest::of_vm(self.settings.definition(table)?);
+        if let Some(image) = flake {
+            manifest.add_flake_image(*image);
+        }
         Box::pin(apply::reconcile_again(
             context, manifest, options, self.wait, is_first,
         ))
@@ -90,11 +96,28 @@ async fn with_version(context: &Context, image: String) -> String {
         .ask::<Image>(hyper::Method::GET, &format!("/v1/images/{image}"), None)
         .await
     {
-        Ok(newest) if newest.has_blixard_init() && !BUILT_IN.contains(&&*image) => {
-            newest.to_string()
-        }
+        Ok(newest) if newest.is_replaceable() && !BUILT_IN.contains(&&*image) => newest.to_string(),
         _ => image,
     }
+}
+
+/// Drops what the VM has from its earlier flake, and puts the disks of the new one first, in their order.
+fn replace_flake(table: &mut Value, given: &Value) {
+    let has_runner = unset(table, "runner").is_some();
+    let has_image = unset(table, "flake_notes").is_some() && !has_runner;
+    for field in ["kernel", "initrd", "shares"] {
+        unset(table, field);
+    }
+    let mut old = table["disks"].as_array().cloned().unwrap_or_default();
+    if has_image && given.get("runner").is_some() && !old.is_empty() {
+        old.remove(0);
+    }
+    let mut disks = Vec::new();
+    for new in given["disks"].as_array().into_iter().flatten() {
+        let kept = old.iter().position(|it| it["name"] == new["name"]);
+        disks.push(kept.map_or_else(|| new.clone(), |index| old.remove(index)));
+    }
+    table["disks"] = disks.into_iter().chain(old).collect();
 }
 
 fn merge(table: &mut Value, given: &Value) {
@@ -167,6 +190,18 @@ mod tests {
         merge(&mut table, &json!({"args": ["two"]}));
         merge(&mut table, &json!({"cpus": 4}));
         assert_eq!(table, json!({"args": ["two"], "cpus": 4}));
+    }
+
+    #[test]
+    fn a_new_flake_orders_the_disks_and_keeps_the_others() {
+        let disks = |names: &[&str]| Vec::from_iter(names.iter().map(|it| json!({"name": it})));
+        let mut table =
+            json!({"runner": "/r", "kernel": "/r/run", "disks": disks(&["b", "extra"])});
+        replace_flake(&mut table, &json!({"disks": disks(&["root", "a", "b"])}));
+        assert_eq!(table, json!({"disks": disks(&["root", "a", "b", "extra"])}));
+        table["flake_notes"] = json!(["an image"]);
+        replace_flake(&mut table, &json!({"runner": "/r", "disks": disks(&["b"])}));
+        assert_eq!(table, json!({"disks": disks(&["b", "a", "extra"])}));
     }
 
     #[test]

@@ -128,9 +128,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         generation: Generation,
         image: Option<Header>,
     ) -> Result<(), StepError> {
-        let mut devices = self
-            .devices(vm, generation, vm.guest.hardware.clone())
-            .await?;
+        let known = self.cluster.known();
+        let hardware = known.look(|state| state.continued_hardware(vm, self.cluster.me));
+        let mut devices = self.devices(vm, generation, hardware).await?;
         devices.image = image.map(|header| {
             let export = self
                 .cluster
@@ -287,6 +287,7 @@ pub(super) fn disk_devices(cluster: &Cluster, vm: &Vm) -> Devices {
             .copied()
             .map(u128::from_le_bytes);
         devices.has_io_thread = true;
+        devices.has_portable_offloads = set.has_portable_offloads;
         devices.network_queues = Some(vm.network_queues());
     }
     devices

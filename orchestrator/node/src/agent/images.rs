@@ -31,7 +31,13 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 self.fetch(&image, Part::Initrd)
             );
             (resolved.spec.kernel, resolved.spec.initrd) = (kernel?, initrd?);
-            resolved.spec.command_line = format!("{} {}", image.command_line, vm.spec.command_line);
+            let identity = image.flake_volumes().map(|_| systemd_identity(vm));
+            resolved.spec.command_line = format!(
+                "{}{} {}",
+                identity.unwrap_or_default(),
+                image.command_line,
+                vm.spec.command_line
+            );
         }
         Ok(resolved)
     }
@@ -90,6 +96,25 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
         Ok(Some(path))
     }
+}
+
+/// Kernel parameters that tell the VMs of one flake apart. Only forks and replicas lose the flake's host name.
+fn systemd_identity(vm: &Vm) -> String {
+    let (name, settings) = (&vm.spec.name, &vm.guest.settings);
+    let id = blake3::hash(name.as_str().as_bytes()).to_hex();
+    let is_fork = vm
+        .spec
+        .disks
+        .iter()
+        .any(|it| it.from.is_some() && it.image().is_none());
+    let is_copy = is_fork || vm.guest.deployment.is_some();
+    let hostname = settings.hostname.as_ref().or(is_copy.then_some(name));
+    let hostname = hostname.map(|it| format!("systemd.hostname={} ", it.local()));
+    format!(
+        "systemd.machine_id={} {}",
+        &id[..32],
+        hostname.unwrap_or_default()
+    )
 }
 
 fn save(path: &Path, data: &[u8], sha256: &str) -> io::Result<()> {

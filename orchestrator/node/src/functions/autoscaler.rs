@@ -108,7 +108,7 @@ impl Functions {
         let (grant, floor) = (
             function.grant(me),
             if may_host(main) {
-                placement::floor(function, me)
+                placement::floor(state, function, me)
             } else {
                 0
             },

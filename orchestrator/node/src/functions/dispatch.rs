@@ -237,10 +237,10 @@ impl Functions {
             return Ok(Step::Grow(command));
         }
         let remote = || {
-            function
-                .grants
-                .keys()
-                .filter(|it| **it != me)
+            let mut nodes = Vec::from_iter(function.grants.keys().filter(|it| **it != me));
+            nodes.sort_by_key(|it| state.zone(**it) != state.zone(me));
+            nodes
+                .into_iter()
                 .find_map(|it| pool.take_remote(*it, usable(*it)))
         };
         if let Some(lease) = pool.take_local(version, usable(me)).or_else(remote) {

@@ -1,10 +1,15 @@
 //! Chooses the node for a function's next instance, and each node's share of its minimum. Pure.
 //!
 //! ```text
-//! score = 2 if it has the snapshot + 2 if it has the disks of a `near` VM + 1 if the trigger is there - 4 * load
+//! score = 2 if it has the snapshot + 2 if it has the disks of a `near` VM + 1 if the trigger is there
+//!         + 2 if it is in the trigger's zone - 4 * load
 //! ```
 //!
-//! The load is the higher of two shares: vCPUs of instances per CPU, and reserved memory.
+//! The load is the higher of two shares: vCPUs of instances per CPU, and reserved memory. The instances of the minimum go to the
+//! zones with the fewest first.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use blixard_api::function::Version;
 use blixard_api::model::NodeId;
@@ -33,7 +38,10 @@ pub(super) fn grow(
                     == state.namespace_of(Kind::Function, &function.spec.name)
             })
             .any(|it| it.disks_are_on() == Some(id));
-        2.0 * f64::from(has_snapshot) + 2.0 * f64::from(has_data) + f64::from(id == trigger)
+        2.0 * f64::from(has_snapshot)
+            + 2.0 * f64::from(has_data)
+            + f64::from(id == trigger)
+            + 2.0 * f64::from(state.zone(id) == state.zone(trigger))
             - 4.0 * cpus.max(memory)
     };
     if function.granted() >= function.spec.max_instances {
@@ -44,7 +52,15 @@ pub(super) fn grow(
         .keys()
         .copied()
         .filter(|id| is_allowed(*id) && state.may_grant(function, version, *id).is_ok());
-    let node = eligible.max_by(|a, b| score(*a).total_cmp(&score(*b)))?;
+    let is_minimum = function.granted() < function.spec.min_instances;
+    let spread = |id: NodeId| {
+        let grants = state.zone_of(id).map(|it| function.grant(it));
+        is_minimum.then(|| Reverse(grants.sum::<u32>()))
+    };
+    let node = eligible.max_by(|a, b| {
+        let by_zone = spread(*a).cmp(&spread(*b));
+        by_zone.then_with(|| score(*a).total_cmp(&score(*b)))
+    })?;
     let from = function.grant(node);
     Some(Change::Grant(GrantChange::Set {
         name: function.spec.name.clone(),
@@ -71,12 +87,44 @@ pub(super) fn obstacles(state: &State, function: &Function, version: &Version) -
     ))
 }
 
-/// The instances that a node keeps while the function is idle. The nodes cover the minimum in the order of their IDs.
-pub(super) fn floor(function: &Function, node: NodeId) -> u32 {
-    let earlier: u32 = function.grants.range(..node).map(|it| it.1).sum();
-    function
-        .spec
-        .min_instances
-        .saturating_sub(earlier)
-        .min(function.grant(node))
+/// The instances that a node keeps while the function is idle.
+pub(super) fn floor(state: &State, function: &Function, node: NodeId) -> u32 {
+    let grants = function.grants.iter();
+    let grants = grants.map(|(id, count)| (state.zone(*id), *id, *count));
+    share_of_minimum(grants, function.spec.min_instances, node)
+}
+
+/// The zones cover the minimum in turns, and the nodes of a zone in the order of their IDs.
+fn share_of_minimum<Zone: Ord>(
+    grants: impl Iterator<Item = (Zone, NodeId, u32)>,
+    minimum: u32,
+    node: NodeId,
+) -> u32 {
+    let (mut turns, mut instances) = (BTreeMap::<Zone, u32>::new(), Vec::new());
+    for (zone, id, count) in grants {
+        let next = turns.entry(zone).or_default();
+        instances.extend((*next..*next + count.min(minimum)).map(|turn| (turn, id)));
+        *next += count;
+    }
+    instances.sort_unstable();
+    let kept = instances.into_iter().take(minimum as usize);
+    kept.map(|(_, id)| u32::from(id == node)).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_minimum_is_spread_over_the_zones() {
+        for (zones, minimum, expected) in [
+            (["a", "a", "b"], 2, [1, 0, 1]),
+            (["a", "a", "b"], 4, [2, 1, 1]),
+            (["a", "a", "a"], 3, [2, 1, 0]),
+        ] {
+            let grants = || (0..3).map(|it| (zones[it], NodeId(it as u64), [2, 2, 1][it]));
+            let shares = [0, 1, 2].map(|it| share_of_minimum(grants(), minimum, NodeId(it)));
+            assert_eq!(shares, expected, "{zones:?}, {minimum}");
+        }
+    }
 }

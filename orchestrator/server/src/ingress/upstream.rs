@@ -74,7 +74,7 @@ impl Upstreams {
         let balancer = self.balancer(node, service);
         if request.version() == Version::HTTP_2 {
             let mut sender = balancer
-                .connect(&node.cluster, |it| self.grpc_connection(node, it))
+                .connect(node, |it| self.grpc_connection(node, it))
                 .await?;
             // A stream's headers may come at any time, and the client has its own deadline.
             return sender.send_request(request).await.map_err(|error| {
@@ -97,7 +97,7 @@ impl Upstreams {
                 break;
             };
             let (endpoint, mut sender) = balancer
-                .connect(&node.cluster, |it| self.connection(node, it))
+                .connect(node, |it| self.connection(node, it))
                 .await?;
             match timeout(RESPONSE_WAIT_MAX, sender.try_send_request(request)).await {
                 Ok(Ok(response)) => {

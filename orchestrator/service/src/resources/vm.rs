@@ -2,6 +2,7 @@
 
 use blixard_api::apply::{Action, Declaration};
 use blixard_api::definition::VmDefinition;
+use blixard_api::image::FROM_PREFIX;
 use blixard_api::kinds;
 use blixard_api::model::DiskSpec;
 use blixard_api::model::Name;
@@ -90,7 +91,15 @@ impl Rules for kinds::Vm {
         }
     }
 
-    fn follow_image(state: &State, spec: &mut Self::Spec) {
+    fn follow_image(state: &State, spec: &mut Self::Spec, declared: &Self::Spec) {
+        // `complete` has put in the version that the VM has, where the declaration has none.
+        let wanted = declared.spec.disks.first().and_then(DiskSpec::image);
+        if wanted.is_some_and(|it| it.version.is_none())
+            && let Some(root) = spec.spec.disks.first_mut()
+            && let Some(image) = root.image()
+        {
+            root.from = Some(format!("{FROM_PREFIX}{}", image.name));
+        }
         state.pin_image(spec, true);
     }
 

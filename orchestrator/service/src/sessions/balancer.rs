@@ -12,14 +12,16 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use crate::{ApiError, Node, Result};
-use orchestrator_cluster::raft::Cluster;
 use orchestrator_network::Source;
-use orchestrator_state::{Change, DeploymentChange, Endpoints, State, VmChange};
+use orchestrator_state::{Change, DeploymentChange, Endpoints, State, Vm, VmChange};
 use orchestrator_vmm::Hypervisor;
 
 /// Clients that wait for one service on one port of a node. Further ones are refused, so that other services on that port
 /// still get connections.
 const QUEUE_MAX: usize = 2048;
+/// The concurrent requests that a node sends to each VM in its own zone before it also uses other zones. A deployment's
+/// `autoscale.requests` replaces it.
+const ZONE_REQUESTS_MAX: u32 = 16;
 const WAIT_MAX: Duration = Duration::from_secs(120);
 /// For a VM that is not booting, and refuses connections.
 const REFUSED_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -34,7 +36,7 @@ pub struct Endpoint {
     pub address: Option<Ipv4Addr>,
 }
 
-/// Round-robin over the ready VMs of one service.
+/// Round-robin over the ready VMs of one service, or over those in this node's zone while they have room.
 #[derive(Debug)]
 pub struct Balancer {
     service: Name,
@@ -75,17 +77,19 @@ impl Balancer {
     /// Calls `connect` with one VM after another until it succeeds.
     pub async fn connect<T, F: Future<Output = Result<T, String>>>(
         &self,
-        cluster: &Cluster,
+        node: &Node,
         connect: impl Fn(Endpoint) -> F,
     ) -> Result<T> {
-        let (service, started) = (&self.service, Instant::now());
+        let (service, started, cluster) = (&self.service, Instant::now(), &node.cluster);
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         let (mut attempts, mut place, mut cause) = (0, None, None);
         let mut progress = (self.successes.load(Ordering::Relaxed), started);
         while started.elapsed() < WAIT_MAX {
+            // After a failure, every VM gets a try.
+            let near = (attempts == 0).then(|| (cluster.me, node.traffic.in_flight(service)));
             let choice = cluster
                 .known()
-                .look(|state| self.choose(state, first.wrapping_add(attempts)));
+                .look(|state| self.choose(state, first.wrapping_add(attempts), near));
             attempts += 1;
             match choice.ok_or_else(|| {
                 ApiError::unavailable(format!("service `{service}` has no healthy VM"))
@@ -97,7 +101,7 @@ impl Balancer {
                             self.successes.fetch_add(1, Ordering::Relaxed);
                             return Ok(connected);
                         }
-                        _ if attempts < count => continue,
+                        _ if attempts <= count && count > 1 => continue,
                         (generation, Err(why))
                             if generation <= self.accepted.load(Ordering::Relaxed)
                                 && self.stalled_for(&mut progress) > REFUSED_WAIT_MAX =>
@@ -148,11 +152,14 @@ impl Balancer {
         progress.1.elapsed()
     }
 
-    fn choose(&self, state: &State, index: usize) -> Option<Choice> {
+    /// `near` is this node, and the requests that it has in flight to the service.
+    fn choose(&self, state: &State, index: usize, near: Option<(NodeId, u32)>) -> Option<Choice> {
         let service = state.services.get(&self.service)?;
         Some(match Endpoints::of(state.members(service)) {
             Endpoints::Ready(vms) => {
-                let vm = vms[index % vms.len()];
+                let local = near.and_then(|(node, load)| in_zone(state, &vms, node, load));
+                let candidates = local.as_ref().unwrap_or(&vms);
+                let vm = candidates[index % candidates.len()];
                 Choice::Connect(
                     Endpoint {
                         vm: vm.spec.name.clone(),
@@ -178,6 +185,25 @@ impl Balancer {
             },
         })
     }
+}
+
+/// The VMs in the node's zone, if they have room for `load` requests.
+fn in_zone<'a>(state: &State, vms: &[&'a Vm], node: NodeId, load: u32) -> Option<Vec<&'a Vm>> {
+    let zone = state.zone(node)?;
+    let is_local = |vm: &&Vm| vm.placement.and_then(|it| state.zone(it.node)) == Some(zone);
+    let local = Vec::from_iter(vms.iter().copied().filter(is_local));
+    let target = |vm: &Vm| {
+        state
+            .deployments
+            .get(vm.guest.deployment.as_ref()?)?
+            .spec
+            .autoscale()?
+            .requests
+    };
+    let room = local
+        .iter()
+        .map(|it| u64::from(target(it).map_or(ZONE_REQUESTS_MAX, u32::from)));
+    (u64::from(load.max(1)) <= room.sum::<u64>()).then_some(local)
 }
 
 impl<H: Hypervisor, S> Node<H, S> {

@@ -112,7 +112,7 @@ impl<H: Hypervisor, S> Node<H, S> {
         let need = match image {
             Some(image)
                 if image.parts.contains_key(&Part::Kernel)
-                    && image.command_line.starts_with("quiet") =>
+                    && (image.command_line.starts_with("quiet") || image.is_replaceable()) =>
             {
                 "its image starts one during the boot"
             }

@@ -66,6 +66,10 @@ impl Traffic {
         InFlight(self.clone(), service.clone())
     }
 
+    pub(super) fn in_flight(&self, service: &Name) -> u32 {
+        self.lock().services.get(service).map_or(0, |it| it.current)
+    }
+
     /// The most concurrent requests of each service since the last call.
     pub(crate) fn take_peaks(&self) -> BTreeMap<Name, u32> {
         let take = |(service, it): (&Name, &mut Concurrency)| {

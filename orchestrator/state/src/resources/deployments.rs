@@ -141,16 +141,19 @@ fn is_available(vm: &Vm) -> bool {
         || vm.wakes_on_traffic() && vm.guest.health == Health::Ready
 }
 
-/// Unavailable replicas go first, then those on the node with the most replicas.
-fn retirement_order(vm: &Vm, serving: &[(&Vm, &Member)]) -> (bool, usize) {
-    let node = |vm: &Vm| vm.placement.map(|it| it.node);
-    (
-        is_available(vm),
-        serving.iter().filter(|it| node(it.0) != node(vm)).count(),
-    )
-}
-
 impl State {
+    /// Unavailable replicas go first, then those in the zone and on the node with the most replicas.
+    fn retirement_order(&self, vm: &Vm, serving: &[(&Vm, &Member)]) -> (bool, usize, usize) {
+        let node = |vm: &Vm| vm.placement.map(|it| it.node);
+        let zone = |vm: &Vm| self.zone(node(vm).filter(|_| self.schema >= 13)?);
+        let others = serving.iter().map(|(other, _)| *other);
+        (
+            is_available(vm),
+            others.clone().filter(|it| zone(it) != zone(vm)).count(),
+            others.filter(|it| node(it) != node(vm)).count(),
+        )
+    }
+
     fn crash_loop<'a>(&self, vm: &'a Vm) -> Option<&'a Workload> {
         let workload = vm.guest.workload.as_deref();
         workload.filter(|it| self.schema >= 12 && it.state == WorkloadState::CrashLoop)
@@ -377,11 +380,14 @@ impl State {
         }
         let has_spare = serving.iter().filter(|it| is_available(it.0)).count()
             > it.spec.min_available.map_or(wanted, |it| it as usize);
-        let surplus = unready
-            .or(current.last().map(|it| it.0))
-            .filter(|_| current.len() > wanted);
+        let mut surplus = unready.or(current.last().map(|it| it.0));
+        if self.schema >= 13 && unready.is_none() && current.len() > wanted {
+            let replicas = current.iter().rev().map(|(vm, _)| *vm);
+            surplus = replicas.min_by_key(|vm| self.retirement_order(vm, &serving));
+        }
+        let surplus = surplus.filter(|_| current.len() > wanted);
         let candidates = outdated.iter().map(|it| it.0).chain(surplus);
-        let victim = candidates.min_by_key(|vm| retirement_order(vm, &serving));
+        let victim = candidates.min_by_key(|vm| self.retirement_order(vm, &serving));
         if let Some(vm) = victim.filter(|vm| has_spare || !is_available(vm)) {
             return Some(RolloutStep::Retire(vm.spec.name.clone()));
         }
@@ -434,8 +440,9 @@ impl State {
 
     fn pinned(&self, spec: &DeploymentSpec) -> Result<Box<VmDefinition>, Refused> {
         let mut template = spec.template.clone();
-        // A change of the scaling rules replaces no replica.
+        // A change of the scaling rules or the notes replaces no replica.
         template.settings.autoscale = None;
+        template.settings.flake_notes.clear();
         for disk in &mut template.spec.disks {
             if let Some(image) = disk.image() {
                 disk.from = Some(format!("{FROM_PREFIX}{}", self.find_image(&image)?));

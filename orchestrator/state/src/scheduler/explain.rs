@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use blixard_api::model::NodeId;
 
 use super::warmth::Warmth;
-use super::{baseline, cached, free, near, preferred, why_not};
+use super::{baseline, cached, free, near, preferred, why_not, zones};
 use crate::{State, Vm};
 
 pub(crate) fn reason(state: &State, warmth: &Warmth, vm: &Vm, node: NodeId) -> String {
@@ -13,7 +13,12 @@ pub(crate) fn reason(state: &State, warmth: &Warmth, vm: &Vm, node: NodeId) -> S
         return "the node came back before the VM had moved".to_owned();
     }
     if vm.guest.deployment.is_some() {
-        return "it had the fewest replicas of the deployment".to_owned();
+        return match state.zone(node) {
+            Some(zone) => format!(
+                "its zone {zone} had the fewest replicas of the deployment, and it had the fewest there"
+            ),
+            None => "it had the fewest replicas of the deployment".to_owned(),
+        };
     }
     let cached = cached(state, warmth, vm);
     let free_mb = free(state, node).memory_mb;
@@ -40,6 +45,10 @@ pub(crate) fn reason(state: &State, warmth: &Warmth, vm: &Vm, node: NodeId) -> S
         }
         None => format!("it had {free_mb} MiB free, and better nodes were starting other VMs"),
     };
+    let zone = zones::to_stay_in(state, vm);
+    if let Some(zone) = zone {
+        text = format!("it was in the VM's zone {zone}, where {text}");
+    }
     let own_bytes = cached.get(&node).map_or(0, |it| it.weighted_bytes);
     if let Some((warmest, _)) = cached
         .iter()
@@ -47,8 +56,13 @@ pub(crate) fn reason(state: &State, warmth: &Warmth, vm: &Vm, node: NodeId) -> S
         .max_by_key(|it| it.1.weighted_bytes)
         && let Some(other) = state.nodes.get(warmest)
     {
-        let why =
-            why_not(state, vm, *warmest).map_or("it was busier".to_owned(), |it| it.to_string());
+        let why = match why_not(state, vm, *warmest) {
+            Some(why) => why.to_string(),
+            None if zone.is_some() && state.zone(*warmest) != zone => {
+                "it was in another zone".to_owned()
+            }
+            None => "it was busier".to_owned(),
+        };
         text += &format!(
             "; {} was warmer, but was passed over: {why:.200}",
             other.name

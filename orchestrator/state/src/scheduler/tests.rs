@@ -165,3 +165,62 @@ fn apart_holds_whichever_vm_comes_first() {
         assert_eq!(state.on(NodeId(1)).count(), 1);
     }
 }
+
+/// Nodes 1 and 2 are in zone `a`, and node 3 is in zone `b`.
+fn cluster_with_zones() -> State {
+    let mut state = cluster(3);
+    for (id, node) in &mut state.nodes {
+        let zone = if *id == NodeId(3) { "b" } else { "a" };
+        node.labels = serde_json::from_value(json!({"zone": zone})).expect("labels");
+    }
+    state
+}
+
+#[test]
+fn a_failover_or_drain_stays_in_the_zone_while_a_node_there_has_room() {
+    let (mut state, mut warmth) = (cluster_with_zones(), Warmth::default());
+    let spec = json!({"name": "web", "disks": [{"name": "web"}]});
+    apply(&mut state, json!({"create": {"spec": spec}}));
+    settle(&mut state, &warmth);
+    let placed = vm(&state, "web").placement.expect("placed");
+    assert_eq!(placed.node, NodeId(1));
+    let report_running = json!({"vm": "web", "generation": placed.generation, "found": "running"});
+    apply(&mut state, json!({"report": report_running}));
+    warmth.replace(NodeId(3), report("web", 900, 900));
+    let details = plan_details(&state, &warmth, &leaving(vm(&state, "web")));
+    let reason = details.reason.expect("a node is eligible");
+    assert!(reason.starts_with("it was in the VM's zone a"), "{reason}");
+    assert!(reason.ends_with("it was in another zone"), "{reason}");
+    for (is_zone_full, expected) in [(false, 2), (true, 3)] {
+        for command in [
+            json!({"drain": {"node": 1, "is_draining": true}}),
+            json!({"hear": {"node": 1, "is_lost": true}}),
+        ] {
+            let mut state = state.clone();
+            apply(
+                &mut state,
+                json!({"drain": {"node": 2, "is_draining": is_zone_full}}),
+            );
+            apply(&mut state, command);
+            settle(&mut state, &warmth);
+            assert!(vm(&state, "web").is_on(NodeId(expected)));
+        }
+    }
+}
+
+#[test]
+fn replicas_spread_over_zones_before_nodes() {
+    let mut state = cluster_with_zones();
+    let template = json!({"disks": [{"name": "web"}], "health": {"port": 80}});
+    let spec = json!({"name": "web", "replicas": 4, "template": template});
+    let spec = serde_json::from_value(spec).expect("a deployment");
+    let mut commands = vec![crate::Change::Deployment(crate::DeploymentChange::Put(
+        spec,
+    ))];
+    while let Some(command) = commands.pop() {
+        apply(&mut state, json!(command));
+        settle(&mut state, &Warmth::default());
+        commands = state.rollout_commands(1);
+    }
+    assert_eq!([1, 2, 3].map(|it| state.on(NodeId(it)).count()), [1, 1, 2]);
+}

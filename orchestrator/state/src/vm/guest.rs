@@ -99,6 +99,9 @@ pub struct Guest {
 pub struct DeviceSet {
     /// The VM generation ID derives from this. It changes at a resume, fork or rollback, and not in a live migration.
     pub placed: Generation,
+    /// Its network card lacks the offloads that depend on a node's kernel. False if it booted before schema 13.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_portable_offloads: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,8 +185,15 @@ impl Vm {
         let may_still_run = self.evicted.is_some() || self.must_fence;
         let boots = self.memory.is_none() && self.wanted == Wanted::Running;
         if schema >= 12 && !may_still_run && (boots || self.guest.devices.is_some()) {
-            self.guest.devices =
-                (!self.guest.settings.uses_runner_driver()).then_some(DeviceSet { placed });
+            let had_them = self
+                .guest
+                .devices
+                .is_some_and(|it| it.has_portable_offloads);
+            let set = DeviceSet {
+                placed,
+                has_portable_offloads: if boots { schema >= 13 } else { had_them },
+            };
+            self.guest.devices = (!self.guest.settings.uses_runner_driver()).then_some(set);
         }
     }
 

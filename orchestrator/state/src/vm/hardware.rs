@@ -54,24 +54,34 @@ impl State {
             return self.memory_mismatch(vm, node);
         }
         let (has, settings) = (self.health.abilities.get(&node)?, &vm.guest.settings);
-        let cpu_model = settings
-            .cpu_model
-            .as_ref()
-            .or(self.health.settings.cpu_model.as_ref());
+        let cpu_model = settings.cpu_model.as_ref().or(self.common_model(vm));
         let lacks = cpu_model.and_then(|it| has.lacks_model(it));
         let lacks = lacks.or_else(|| has.lacks_machine_type(settings.machine_type.as_ref()?));
         lacks.filter(|_| !settings.uses_runner_driver())
     }
 
+    /// The cluster's CPU model, if it applies. A VM with a PCI device never moves, and needs the host's address width.
+    fn common_model(&self, vm: &Vm) -> Option<&String> {
+        let settings = &vm.guest.settings;
+        let stays = self.schema >= 13 && !settings.devices.is_empty();
+        let model = self.health.settings.cpu_model.as_ref();
+        model.filter(|_| !stays && !settings.uses_runner_driver())
+    }
+
+    /// The hardware with which a node continues from the VM's memory.
+    pub fn continued_hardware(&self, vm: &Vm, node: NodeId) -> Option<Hardware> {
+        let mut hardware = vm.guest.hardware.clone()?;
+        let seen = vm.guest.cpu.and_then(|it| self.health.cpus.get(it));
+        if let Some((has, seen)) = self.health.abilities.get(&node).zip(seen) {
+            hardware.cpu_model = has.model_as_seen(seen, &hardware.cpu_model);
+        }
+        Some(hardware)
+    }
+
     /// The hardware for a VM that is about to boot. `default` is that of its node.
     pub fn boot_hardware(&self, vm: &Vm, default: Hardware) -> Hardware {
         let settings = &vm.guest.settings;
-        let baseline = self
-            .health
-            .settings
-            .cpu_model
-            .clone()
-            .filter(|_| !settings.uses_runner_driver());
+        let baseline = self.common_model(vm).cloned();
         let machine_type = settings
             .machine_type
             .clone()

@@ -1,4 +1,4 @@
-//! Gives a container VM a new image. Pure.
+//! Gives the VM of a container or a flake a new image. Pure.
 //!
 //! The VM's root disk goes to the trash, and its name gets a new export, which the next start forks from the new image.
 
@@ -16,7 +16,9 @@ impl State {
         let is_plain =
             vm.guest.role.is_none() && vm.guest.deployment.is_none() && vm.guest.rollback.is_none();
         let image = self.image(vm.images.get(&root.name)?)?;
-        (is_own && is_plain && !self.volumes.contains_key(&root.name) && image.has_blixard_init())
+        let is_replaceable =
+            image.has_blixard_init() || self.schema >= 13 && image.is_replaceable();
+        (is_own && is_plain && !self.volumes.contains_key(&root.name) && is_replaceable)
             .then_some(image)
     }
 
@@ -52,10 +54,11 @@ impl State {
         else {
             return;
         };
-        let is_disposable = current.command_line.starts_with(COMMAND_LINE)
-            && !BUILT_IN.contains(&current.name.as_str())
-            && vm.guest.settings.unmounted_volume(current).is_none()
-            && vm.guest.created_ms != 0;
+        let is_disposable = current.flake_volumes().is_some()
+            || current.command_line.starts_with(COMMAND_LINE)
+                && !BUILT_IN.contains(&current.name.as_str())
+                && vm.guest.settings.unmounted_volume(current).is_none()
+                && vm.guest.created_ms != 0;
         match (wanted.version, self.find_image(&wanted)) {
             (Some(version), _) if version != current.version => {}
             (None, Ok(newest)) if follows && is_disposable && newest.version > current.version => {

@@ -234,7 +234,7 @@ fn of_settings(settings: &VmSettings) -> u32 {
         "failover" => 10,
         "args" | "user" | "restart" | "mounts" | "udp_ports" | "egress" => 11,
         "devices" | "storage_pool" | "secret_files" | "listen_on" | "autoscale" => 12,
-        "cache_whole" => 13,
+        "cache_whole" | "flake_notes" => 13,
         _ => UNSUPPORTED,
     })
     .fold(7, u32::max)
@@ -417,6 +417,7 @@ mod tests {
             ("autoscale", json!({"max": 2, "requests": 1}), 12),
             ("storage_pool", json!("store"), 12),
             ("cache_whole", json!(true), 13),
+            ("flake_notes", json!(["a"]), 13),
             ("udp_ports", json!([{"listen": 1, "to": 1}]), 11),
         ];
         for (key, value, schema) in &settings {

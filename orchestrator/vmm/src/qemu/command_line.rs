@@ -30,6 +30,16 @@ const MACHINE_UNTIL: (u32, u32) = (13, 0);
 const SERIAL_CHARS: usize = 20;
 const SERIAL_HASH_CHARS: usize = 8;
 
+/// Network offloads that QEMU offers whenever the host's kernel has them, each from the version that enables it. A guest
+/// that has accepted one cannot move to an older kernel.
+const KERNEL_OFFLOADS: [((u32, u32), &str); 2] = [
+    ((8, 2), ",host_uso=off,guest_uso4=off,guest_uso6=off"),
+    (
+        (10, 2),
+        ",host_tunnel=off,host_tunnel_csum=off,guest_tunnel=off,guest_tunnel_csum=off",
+    ),
+];
+
 /// The limit of `q35` without interrupt remapping.
 pub(super) const CPUS_MAX: u32 = 255;
 
@@ -73,7 +83,14 @@ impl Machine<'_> {
         let hardware = hardware.unwrap_or_else(|| default_hardware(self.version, self.accelerator));
         add("-machine", hardware.machine_type);
         add("-accel", accel_and_cpu(self.accelerator).0.to_owned());
-        add("-cpu", hardware.cpu_model);
+        // A named model has 40 address bits, too few for the memory of several large GPUs.
+        let needs_width = !self.devices.pci.is_empty() && self.accelerator == Accelerator::Kvm;
+        let width = if needs_width {
+            ",host-phys-bits=on"
+        } else {
+            ""
+        };
+        add("-cpu", hardware.cpu_model + width);
         if let Some(firmware) = &self.devices.uefi_firmware {
             add("-bios", firmware.display().to_string());
         }
@@ -259,6 +276,11 @@ impl Machine<'_> {
         if self.version >= QUEUE_RESET {
             device += ",queue_reset=off";
         }
+        for (since, options) in KERNEL_OFFLOADS {
+            if self.devices.has_portable_offloads && self.version >= since {
+                device += options;
+            }
+        }
         (backend, device)
     }
 
@@ -402,6 +424,42 @@ mod tests {
         assert_eq!(disks[0]["cache"]["no-flush"], false);
         let serial = "serial=a-disk-whose-name-is,";
         assert!(arguments.iter().any(|it| it.contains(serial)));
+    }
+
+    #[test]
+    fn a_guest_gets_no_offload_of_its_kernel_and_a_gpu_gets_all_address_bits() {
+        let spec = json!({"name": "web", "disks": [{"name": "web"}]});
+        let spec: VmSpec = serde_json::from_value(spec).unwrap();
+        let devices = Devices {
+            interface: Some(Interface {
+                tap: "tap".to_owned(),
+                mac: "mac".to_owned(),
+                mtu: 1450,
+            }),
+            network_queues: Some(1),
+            has_portable_offloads: true,
+            pci: vec!["01:00.0".to_owned().try_into().unwrap()],
+            ..Devices::default()
+        };
+        for (version, expected) in [
+            ((7, 2), [false, false, true]),
+            ((10, 0), [true, false, true]),
+            ((11, 1), [true, true, true]),
+        ] {
+            let machine = Machine {
+                spec: &spec,
+                devices: &devices,
+                beginning: StartMode::Boot,
+                accelerator: Accelerator::Kvm,
+                version,
+                has_vhost_net: true,
+                log: Path::new("/log"),
+                disks: Path::new("/nbd"),
+            };
+            let line = machine.arguments().join(" ");
+            let options = ["host_uso=off", "host_tunnel=off", "host-phys-bits=on"];
+            assert_eq!(options.map(|it| line.contains(it)), expected, "{line}");
+        }
     }
 
     #[test]

@@ -273,6 +273,20 @@ fn a_runner_stays_frozen_and_its_closure_is_pruned() -> Result<()> {
     run("nix", &["long"])
 }
 
+#[tier(standard)]
+#[requires(cluster, "nix", "mkfs.erofs", "udevadm")]
+#[test]
+fn a_flake_vm_moves_forks_and_updates_on_nodes_without_nix() -> Result<()> {
+    run("flake-image", &[])
+}
+
+#[tier(full, hosts)]
+#[requires(cluster, "nix", "mkfs.erofs", "udevadm", "git", "skopeo", "umoci")]
+#[test]
+fn flakes_become_deployments_functions_and_templates() -> Result<()> {
+    run("flake-image", &["long"])
+}
+
 #[tier(full, hosts)]
 #[requires(cluster, "nix", "patchelf", "umoci", "skopeo")]
 #[test]
