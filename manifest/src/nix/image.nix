@@ -156,10 +156,10 @@ let
       shift
       has_marker() { marker | ${pkgs.diffutils}/bin/cmp -s -n 512 "$disk" - $((at * 512)) 0; }
       ${pkgs.diffutils}/bin/cmp -s -n $((head * 512)) "$disk" /dev/zero || has_marker || return 0
-      marker | dd of="$disk" bs=512 seek=$at conv=notrunc,fsync
-      dd if=/dev/zero of="$disk" bs=512 count=$((head < at ? head : at)) conv=notrunc,fsync
+      marker | dd of="$disk" bs=512 seek=$at conv=notrunc,fsync status=none
+      dd if=/dev/zero of="$disk" bs=512 count=$((head < at ? head : at)) conv=notrunc,fsync status=none
       "$@" "$disk" </dev/null
-      if has_marker; then dd if=/dev/zero of="$disk" bs=512 count=1 seek=$at conv=notrunc,fsync; fi
+      if has_marker; then dd if=/dev/zero of="$disk" bs=512 count=1 seek=$at conv=notrunc,fsync status=none; fi
     } >/dev/null
   '';
 

@@ -80,7 +80,7 @@ pub fn expand_flake(vm: &mut Value, root: &Root) -> Result<(), String> {
         return Ok(());
     };
     let system = flake.evaluate(Some(Boot::Runner), root)?;
-    system.write_into(vm, &flake.name).map(drop)
+    system.write_into(vm, &flake.name, None).map(drop)
 }
 
 /// Like [`expand_flake`], but the VM boots from an image if it can. Returns that image, which the caller has to import.
@@ -97,7 +97,7 @@ pub async fn expand_flake_in(
     };
     let invalid = |why: String| ManifestError::Input(format!("VM `{}`: {why}", flake.name));
     let is_upgraded = Box::pin(boots_flake_images(cluster)).await?;
-    let current = Box::pin(current_boot(cluster, path)).await?;
+    let (current, root_disk) = Box::pin(current_boot(cluster, path)).await?;
     let boot = match flake.boot.or(current) {
         Some(Boot::Image) if !is_upgraded => {
             return Err(invalid(
@@ -109,7 +109,9 @@ pub async fn expand_flake_in(
     };
     let system = flake.evaluate(boot, root).map_err(ManifestError::Input)?;
     let mut notes = vec![system.explain(&flake, is_upgraded).map_err(invalid)?];
-    let image = system.write_into(vm, &flake.name).map_err(invalid)?;
+    let image = system
+        .write_into(vm, &flake.name, root_disk)
+        .map_err(invalid)?;
     notes.extend(system.notes);
     if !system.has_agent && vm["network"].is_null() && vm["ports"] != json!([]) {
         let why = "its forwarded ports need the guest agent: enable `services.blixard-guest` in the flake, or join a network";
@@ -145,22 +147,24 @@ async fn boots_flake_images(cluster: &impl Cluster) -> Result<bool, ManifestErro
     Ok(plan.iter().all(|it| !too_old.contains(&it.code)))
 }
 
-async fn current_boot(cluster: &impl Cluster, path: &str) -> Result<Option<Boot>, ManifestError> {
+/// How an existing VM boots its flake, and the disk that has its image. A rollback to a snapshot can rename that disk.
+async fn current_boot(
+    cluster: &impl Cluster,
+    path: &str,
+) -> Result<(Option<Boot>, Option<String>), ManifestError> {
     let path = format!("{path}?for_change=true");
     let status: Value = match cluster.call(Method::GET, &path, None).await {
-        Err(error) if error.is_absent() => return Ok(None),
+        Err(error) if error.is_absent() => Value::Null,
         status => status?,
     };
-    let settings = status
-        .pointer("/spec/template")
-        .unwrap_or(&status["settings"]);
-    let has = |key: &str| !settings[key].is_null();
-    let boot = if has("runner") {
-        Boot::Runner
-    } else {
-        Boot::Image
-    };
-    Ok((has("runner") || has("flake_notes")).then_some(boot))
+    let template = status.pointer("/spec/template");
+    let settings = template.unwrap_or(&status["settings"]);
+    let root = status["spec"]["disks"][0]["name"].as_str();
+    Ok(match (&settings["runner"], &settings["flake_notes"]) {
+        (Value::Null, Value::Null) => (None, None),
+        (Value::Null, _) => (Some(Boot::Image), root.map(str::to_owned)),
+        _ => (Some(Boot::Runner), None),
+    })
 }
 
 impl Flake {
@@ -259,7 +263,12 @@ impl System {
     }
 
     /// Builds a runner at once, because its path is part of the VM. An image is built when it is imported.
-    fn write_into(&self, vm: &mut Value, name: &Name) -> Result<Option<import::Arguments>, String> {
+    fn write_into(
+        &self,
+        vm: &mut Value,
+        name: &Name,
+        root_disk: Option<String>,
+    ) -> Result<Option<import::Arguments>, String> {
         let suffixes = Vec::from_iter(self.volumes.iter().map(|it| suffix(name, &it.image)));
         let volumes = self.volumes.iter().zip(&suffixes).map(|(volume, suffix)| {
             let size_gb = f64::from(volume.size_mb.unwrap_or(1024)) / 1024.0;
@@ -283,7 +292,7 @@ impl System {
         };
         check_settings(vm)?;
         let image: Name = image_name(name);
-        let root = json!({"name": name, "from": format!("{FROM_PREFIX}{image}")});
+        let root = json!({"name": root_disk.as_deref().unwrap_or(name.as_str()), "from": format!("{FROM_PREFIX}{image}")});
         vm["disks"] = std::iter::once(root).chain(volumes).collect();
         let command_line = flake_command_line(&suffixes, command_line);
         Ok(Some(import::Arguments::of_system(

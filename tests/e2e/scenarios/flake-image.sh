@@ -140,10 +140,10 @@ check_refusals() {
     refuses 'needs the disks NAME-var' blixard vm create other --image web-flake
     write_flake 4 'preStart = "true";'
     refuses '`microvm.preStart`, which an image cannot express' update
-    write_flake 4
 }
 
 check_secrets_and_mounts() {
+    write_flake 4
     echo hidden | blixard secret create token
     in_flake blixard vm update web --flake .#web --secret-file token --restart
     eventually prints 4 page 1
@@ -167,13 +167,25 @@ check_snapshot_across_update() {
     blixard vm stop web
     blixard vm snapshot restore web before
     eventually prints 4 page 1
+    in_flake blixard vm update web --flake .#web --restart
+    eventually prints 5 page 1
 }
 
 check_trash() {
     blixard vm delete web
-    blixard trash restore vm/web
+    blixard trash restore web
     blixard vm start web
-    eventually prints kept guest web 'cat /var/file'
+    write_flake 6
+    in_flake blixard vm update web --flake .#web --restart
+    eventually prints '6 kept' guest web 'echo "$(cat /run/index.html) $(cat /var/file)"'
+}
+
+check_backup() {
+    blixard backup create nightly --schedule '0 0 29 2 *'
+    blixard backup run nightly
+    blixard backup restore web --as restored
+    eventually prints '6 kept' guest restored 'echo "$(cat /run/index.html) $(cat /var/file)"'
+    blixard vm delete restored --purge
 }
 
 check_gitops() {
@@ -197,10 +209,10 @@ check_deployment() {
     local replicas
     printf '[[deployment]]\nname = "site"\nreplicas = 2\ntemplate = { flake = ".#web", health.port = 80 }\n' >flake/site.toml
     in_flake blixard apply -f site.toml
-    write_flake 6
+    write_flake 7
     in_flake blixard apply -f site.toml
     mapfile -t replicas < <(blixard --json deployment show site | jq -r '.vms[]')
-    prints "6 ${replicas[0]}" guest "${replicas[0]}" 'echo "$(cat /run/index.html) $(hostname)"'
+    prints "7 ${replicas[0]}" guest "${replicas[0]}" 'echo "$(cat /run/index.html) $(hostname)"'
     differs "$(guest "${replicas[0]}" 'cat /etc/machine-id')" guest "${replicas[1]}" 'cat /etc/machine-id'
     blixard deployment delete site
 }
@@ -247,7 +259,7 @@ write_flake 1
 start_cluster 2
 if [[ $LENGTH == long ]]; then
     join_node 3
-    run_steps create refusals secrets_and_mounts snapshot_across_update trash deployment gitops package conversion failover
+    run_steps create refusals secrets_and_mounts snapshot_across_update trash backup deployment gitops package conversion failover
 else
     run_steps create wake_elsewhere migrate fork update rollback drain
 fi

@@ -92,13 +92,18 @@ impl Rules for kinds::Vm {
     }
 
     fn follow_image(state: &State, spec: &mut Self::Spec, declared: &Self::Spec) {
-        // `complete` has put in the version that the VM has, where the declaration has none.
+        // Where the declaration has no version, `complete` has put in the source that the VM's disk has.
         let wanted = declared.spec.disks.first().and_then(DiskSpec::image);
+        let vm = state.vms.get(&spec.spec.name);
+        let current = |root: &Name| {
+            let id = vm?.images.get(root)?;
+            Some(state.image(id)?.name.clone())
+        };
         if wanted.is_some_and(|it| it.version.is_none())
             && let Some(root) = spec.spec.disks.first_mut()
-            && let Some(image) = root.image()
+            && let Some(name) = root.image().map(|it| it.name).or(current(&root.name))
         {
-            root.from = Some(format!("{FROM_PREFIX}{}", image.name));
+            root.from = Some(format!("{FROM_PREFIX}{name}"));
         }
         state.pin_image(spec, true);
     }
