@@ -27,6 +27,7 @@ declare -A LOADS=(
     [write]='--rw=randwrite --iodepth=64'
     [seq-read]='--rw=read --bs=1M --iodepth=8'
     [flush]='--rw=randwrite --fsync=1'
+    [flush-16]='--rw=randwrite --fsync=1 --numjobs=16 --thread --group_reporting'
     [sustained]='--rw=randwrite --iodepth=64 --runtime=40'
     [warm-read]='--rw=randread --iodepth=32'
 )
@@ -38,7 +39,7 @@ bench_table() {
 
 bench_regressions() {
     local row
-    for row in ${IDLE_ROWS:-warm-read p99-write flush}; do compare "$row" drain_and_warm; done
+    for row in ${IDLE_ROWS:-warm-read p99-write flush flush-16}; do compare "$row" drain_and_warm; done
 }
 
 bench_bulk() {

@@ -286,6 +286,8 @@ struct Shared<W: World> {
     persists_started: std::cell::Cell<u64>,
     persists_wanted: std::cell::Cell<u64>,
     persists_done: Watermark,
+    /// The next round must also cover the writes that are not batches, such as chunk headers.
+    whole_file_wanted: std::cell::Cell<bool>,
     /// The last batch that the current or latest round covers.
     persisting: std::cell::Cell<u64>,
     commit_wanted: Notify,

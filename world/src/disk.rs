@@ -87,12 +87,25 @@ pub trait File: Clone + std::fmt::Debug + 'static {
         copy_through_buffer(self, at, source, bytes)
     }
 
+    /// Like [`File::copy_from`], and these bytes then survive power loss. Other writes may not. Like [`File::persist`], it
+    /// must not be retried.
+    fn copy_durably_from(
+        &self,
+        at: u64,
+        source: &Self,
+        bytes: Range<u64>,
+    ) -> impl Future<Output = Result<(), DiskError>> {
+        async move {
+            self.copy_from(at, source, bytes).await?;
+            self.persist().await
+        }
+    }
+
     /// `fdatasync`: makes every write that returned before this call survive power loss. An error is final for those
     /// writes, and must not be retried (promise 8).
     fn persist(&self) -> impl Future<Output = Result<(), DiskError>>;
 
-    /// Like [`File::persist`], for a caller that expects the shard to be otherwise idle. On a fast device the shard
-    /// thread blocks in the call, which saves two thread wakeups.
+    /// The same as [`File::persist`].
     fn persist_in_place(&self) -> impl Future<Output = Result<(), DiskError>> {
         self.persist()
     }

@@ -404,6 +404,7 @@ impl<W: World> Shared<W> {
             durable: Watermark::default(),
             persists_started: Cell::new(0),
             persists_wanted: Cell::new(0),
+            whole_file_wanted: Cell::new(false),
             persists_done: Watermark::default(),
             persisting: Cell::new(0),
             commit_wanted: Notify::new(),

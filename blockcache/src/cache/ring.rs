@@ -80,6 +80,20 @@ impl<W: World> Shared<W> {
         self.check()
     }
 
+    /// Makes all committed batches durable with a single write, which is cheaper than a write and an fdatasync. Returns
+    /// `None` if some are in the log already, but not durable.
+    pub(super) async fn write_back_durably(self: &Rc<Self>) -> Option<Result<(), DiskError>> {
+        let is_caught_up = self.written.value() <= self.durable.value();
+        let ring_file = self.ring_file.get().filter(|_| is_caught_up)?;
+        let piece = self.ring.borrow_mut().take_only()?;
+        let (at, source) = (piece.at, piece.source.clone());
+        let written = self.file.copy_durably_from(at, ring_file, source).await;
+        Some(written.map(|()| {
+            self.note_written(&piece);
+            self.write_back();
+        }))
+    }
+
     /// Starts the writes that are due.
     fn write_back(self: &Rc<Self>) {
         while let Some(piece) = self.next_piece() {
@@ -93,25 +107,22 @@ impl<W: World> Shared<W> {
 
     fn next_piece(&self) -> Option<Piece> {
         self.check().ok()?;
-        let mut ring = self.ring.borrow_mut();
-        // Writing during one fdatasync lets the next start at once.
-        if self.persists_done.value() < self.persists_wanted.get() {
-            ring.close_piece_if_idle();
-        }
-        ring.take_due()
+        self.ring.borrow_mut().take_due()
     }
 
     async fn write_piece(&self, piece: Piece) {
         let ring_file = self.ring_file.get().expect("the piece is in it");
         let (at, source) = (piece.at, piece.source.clone());
         match self.file.copy_from(at, ring_file, source).await {
-            Ok(()) => {
-                if let Some(lsn) = self.ring.borrow_mut().written(&piece) {
-                    self.written.advance(lsn);
-                }
-            }
+            Ok(()) => self.note_written(&piece),
             Err(error) if self.check().is_ok() => Box::pin(self.stop(error)).await,
             Err(_after_the_stop) => {}
+        }
+    }
+
+    fn note_written(&self, piece: &Piece) {
+        if let Some(lsn) = self.ring.borrow_mut().written(piece) {
+            self.written.advance(lsn);
         }
     }
 

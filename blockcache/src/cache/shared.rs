@@ -209,7 +209,7 @@ impl<W: World> Shared<W> {
             if self.persisting.get() >= lsn {
                 self.reached(&self.durable, lsn).await?;
             } else {
-                self.persist_once().await?;
+                self.next_round().await?;
             }
         }
         Ok(())
@@ -229,6 +229,12 @@ impl<W: World> Shared<W> {
 
     /// Waits for one fdatasync that is submitted after this call.
     pub(super) async fn persist_once(&self) -> Result<(), CacheError> {
+        self.whole_file_wanted.set(true);
+        self.next_round().await
+    }
+
+    /// Waits until the batches that are committed now are durable. Other writes to the file may not be.
+    async fn next_round(&self) -> Result<(), CacheError> {
         let wanted = self.persists_started.get() + 1;
         self.persists_wanted
             .set(self.persists_wanted.get().max(wanted));
@@ -255,7 +261,6 @@ impl<W: World> Shared<W> {
 
     /// Looks up pages and pins their chunks. The flag is true if some pages have not yet reached the kernel.
     pub(super) fn look_up(self: &Rc<Self>, id: Id, pages: PageRange) -> (Runs, Pins<W>, bool) {
-        self.log.borrow_mut().flush_predictor.read();
         self.look_up_as(Reading::ForClient, id, pages)
     }
 

@@ -1,8 +1,8 @@
 //! The cache's five background tasks.
 //!
 //! - *committer*: copies staged bytes to the ring, in order, from where they are written to the log (`ring.rs`);
-//! - *flusher*: runs one fdatasync at a time, for all earlier requests. No other task may run one while the log is
-//!   live: the kernel reports an error only once, so a concurrent call could succeed although its data was lost;
+//! - *flusher*: runs one fdatasync or durable write at a time, for all earlier requests. No other task may run one while
+//!   the log is live: the kernel reports an error only once, so a concurrent call could succeed although its data was lost;
 //! - *sealer*: writes the footer of a full chunk once its records are durable (rule 4);
 //! - *reclaimer*: keeps chunks ready by using free ones, growing the file, or evicting;
 //! - *copier*: copies hot published pages forward before the reclaimer evicts them (`evict/copier.rs`).
@@ -108,13 +108,15 @@ async fn flusher<W: World>(shared: Rc<Shared<W>>) {
             shared.persists_started.set(round);
             shared.persisting.set(covered);
             shared.prezero.borrow_mut().persists();
-            let is_alone = shared.log.borrow().flush_predictor.is_alone();
-            if shared.write_back_to(covered).await.is_err() {
-                return;
-            }
-            let persisted = match is_alone {
-                true => shared.file.persist_in_place().await,
-                false => shared.file.persist().await,
+            let only_batches = if shared.whole_file_wanted.take() {
+                None
+            } else {
+                shared.write_back_durably().await
+            };
+            let persisted = match only_batches {
+                Some(persisted) => persisted,
+                None if shared.write_back_to(covered).await.is_err() => return,
+                None => shared.file.persist().await,
             };
             if let Err(error) = persisted {
                 return shared.stop(error).await;

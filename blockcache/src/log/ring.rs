@@ -106,11 +106,6 @@ impl Ring {
         self.is_last_open = false;
     }
 
-    /// Like [`Self::close_piece`], unless a write is in flight. Appends then merge for as long as one write takes.
-    pub(crate) fn close_piece_if_idle(&mut self) {
-        self.is_last_open &= self.in_flight > 0;
-    }
-
     /// The next piece to write. The caller reports its completion to [`Self::written`].
     pub(crate) fn take_due(&mut self) -> Option<Piece> {
         let closed = self.queue.len() - usize::from(self.is_last_open);
@@ -120,6 +115,15 @@ impl Ring {
         self.started += 1;
         self.in_flight += 1;
         Some(self.queue[self.started - 1].piece.clone())
+    }
+
+    /// Like [`Self::take_due`], if one piece has all appends that the log lacks.
+    pub(crate) fn take_only(&mut self) -> Option<Piece> {
+        if self.queue.len() != 1 || self.started > 0 {
+            return None;
+        }
+        self.close_piece();
+        self.take_due()
     }
 
     /// Returns the LSN up to which the log now has no gap, if that has advanced.
@@ -186,19 +190,17 @@ mod tests {
     }
 
     #[test]
-    fn appends_merge_while_an_earlier_write_is_in_flight() {
+    fn a_piece_is_the_only_one_unless_another_is_unwritten() {
         let (mut ring, at) = (Ring::new(CHUNK), first_batch(0));
-        let mut due = Vec::new();
-        for number in 0..3 {
-            let at = at + number * PAGE;
-            append(&mut ring, 0, at..at + PAGE, number + 1);
-            ring.close_piece_if_idle();
-            due.extend(ring.take_due());
-        }
-        assert_eq!((due.len(), ring.written(&due[0])), (1, Some(1)));
-        ring.close_piece_if_idle();
-        let merged = ring.take_due().expect("none is in flight");
-        assert_eq!(merged.source, 2 * PAGE..4 * PAGE);
+        assert_eq!(ring.take_only(), None);
+        append(&mut ring, 0, at..at + PAGE, 1);
+        append(&mut ring, 0, at + PAGE..at + 2 * PAGE, 2);
+        let piece = ring.take_only().expect("they merged");
+        assert_eq!(ring.take_only(), None);
+        append(&mut ring, 0, at + 2 * PAGE..at + 3 * PAGE, 3);
+        assert_eq!(ring.take_only(), None);
+        assert_eq!(ring.written(&piece), Some(2));
+        assert_eq!(ring.take_only().map(|it| it.at), Some(at + 2 * PAGE));
     }
 
     #[test]

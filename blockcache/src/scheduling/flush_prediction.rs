@@ -3,16 +3,11 @@
 //! A committing database repeats a round of writes and a flush. Once the pattern is stable, the disk flush can start as
 //! soon as the kernel has the write, overlapping the client's round trip. This applies only to a single active volume:
 //! several would each trigger a disk flush where one could serve them all.
-//!
-//! A shard that has long served only one volume's commits may block on the disk ([`FlushPredictor::is_alone`]).
 
 use crate::Id;
 
 /// Rounds of equal length required before predicting the next.
 const ROUNDS_MIN: u32 = 4;
-/// Equal rounds without a read after which no other client is expected: about 50 ms. A less frequent client waits for
-/// at most one disk flush.
-const ALONE_ROUNDS_MIN: u32 = 256;
 
 /// How many records a volume appends from one flush to the next.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,8 +19,6 @@ pub(crate) struct FlushPredictor {
     usual: u32,
     /// Consecutive rounds of `usual` records.
     rounds: u32,
-    /// How many of `rounds` followed the last read.
-    alone_rounds: u32,
     is_due: bool,
 }
 
@@ -42,27 +35,14 @@ impl FlushPredictor {
         std::mem::take(&mut self.is_due)
     }
 
-    /// Records a read or fill for any volume.
-    pub(crate) fn read(&mut self) {
-        self.alone_rounds = 0;
-    }
-
-    /// Whether one volume's commits have long been the only activity, and the next flush fits their pattern.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.alone_rounds >= ALONE_ROUNDS_MIN && self.records == self.usual
-    }
-
     /// A client asked for a flush.
     pub(crate) fn flushed(&mut self, volume: Id) {
         self.is_about(volume);
         match std::mem::take(&mut self.records) {
             // A flush without new writes is not a round.
             0 => {}
-            records if records == self.usual => {
-                self.rounds = self.rounds.saturating_add(1);
-                self.alone_rounds = self.alone_rounds.saturating_add(1);
-            }
-            records => (self.usual, self.rounds, self.alone_rounds) = (records, 0, 0),
+            records if records == self.usual => self.rounds = self.rounds.saturating_add(1),
+            records => (self.usual, self.rounds) = (records, 0),
         }
     }
 
@@ -116,30 +96,6 @@ mod tests {
         assert_eq!(round(&mut flush_predictor, 3), [true, false, false]);
         assert_eq!(round(&mut flush_predictor, 1), [false]);
         assert_eq!(round(&mut flush_predictor, 3), [false, false, false]);
-    }
-
-    #[test]
-    fn who_commits_is_alone_until_anything_else_happens() {
-        let others: [fn(&mut FlushPredictor); 3] = [
-            FlushPredictor::read,
-            |it| it.wrote(Id([2; 16])),
-            |it| it.wrote(ONE),
-        ];
-        for other in others {
-            let mut flush_predictor = FlushPredictor::default();
-            for _ in 0..=ALONE_ROUNDS_MIN {
-                flush_predictor.wrote(ONE);
-                assert!(!flush_predictor.is_alone());
-                flush_predictor.flushed(ONE);
-            }
-            flush_predictor.wrote(ONE);
-            assert!(flush_predictor.is_alone());
-            other(&mut flush_predictor);
-            assert!(!flush_predictor.is_alone());
-            flush_predictor.flushed(ONE);
-            flush_predictor.wrote(ONE);
-            assert!(!flush_predictor.is_alone(), "it has to be shown anew");
-        }
     }
 
     #[test]

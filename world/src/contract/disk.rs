@@ -254,17 +254,20 @@ async fn copies<W: World>(world: &W, dir: &Path) {
             .await;
         written.expect("writable");
         assert_eq!(read(&file, at, wanted.len()).await[0], 0);
-        // The second persist has nothing to write, so the device counts as fast.
-        for _ in 0..2 {
-            file.persist().await.expect("persisted");
-        }
-        let copied = file.copy_from(at, &source, byte(1)..byte(1 + pages)).await;
+        let (bytes, is_durable) = (byte(1)..byte(1 + pages), round % 2 == 1);
+        let copied = if is_durable {
+            file.copy_durably_from(at, &source, bytes).await
+        } else {
+            file.copy_from(at, &source, bytes).await
+        };
         copied.expect("writable");
         assert!(
             *read(&file, at, wanted.len()).await == wanted,
             "round {round}"
         );
-        file.persist_in_place().await.expect("persisted");
+        if !is_durable {
+            file.persist().await.expect("persisted");
+        }
         let (found, outcome) = file.read_device_at(at, Buf::zeroed(wanted.len())).await;
         assert!(outcome.is_ok() && *found == wanted, "round {round}");
     }

@@ -36,7 +36,7 @@ impl DirectIo {
         stopper
     }
 
-    pub(super) fn is_in_flight(&self) -> bool {
+    fn is_in_flight(&self) -> bool {
         self.in_flight.get() > 0
     }
 

@@ -22,7 +22,6 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
-use std::time::Duration;
 
 use rustix::fs::{AtFlags, FallocateFlags, FlockOperation, Mode, OFlags, StatxFlags};
 use rustix::io::{Errno, ReadWriteFlags};
@@ -31,17 +30,15 @@ use super::create::{create, folder_of, open_at, persist_folder};
 use super::direct::DirectIo;
 use super::resident::Resident;
 use super::ring::{Mapping, check_writeback};
-use super::shard::{self, Shard};
+use super::shard::Shard;
 use crate::disk::copy_through_buffer;
 use crate::exec::yield_now;
-use crate::{Buf, DiskError, DiskErrorKind, File, Instant, Loan, OpenMode};
+use crate::{Buf, DiskError, DiskErrorKind, File, Loan, OpenMode};
 
 /// Step size for zero-filling on a filesystem without `fallocate`. Other tasks run between steps.
 const GROW_PIECE_BYTES: u64 = 1 << 20;
 /// Alignment of the offsets and lengths of direct I/O.
 const DIRECT_ALIGN: u64 = 4096;
-/// A device whose `fdatasync` takes longer is busy, or too slow for a saving of microseconds to matter.
-const QUICK_PERSIST_MAX: Duration = Duration::from_millis(1);
 /// The most that a long buffered write copies without yielding.
 const WRITE_STEP_BYTES: u64 = 256 << 10;
 /// The most that the kernel writes in one call.
@@ -67,10 +64,6 @@ struct Open {
     resident: RefCell<Resident>,
     /// The page cache eviction task is running.
     is_shedding: Cell<bool>,
-    /// The last `fdatasync` took at most [`QUICK_PERSIST_MAX`].
-    persists_quickly: Cell<bool>,
-    /// When the `fdatasync` in progress began.
-    persists_since: Cell<Option<Instant>>,
 }
 
 /// How to bypass the page cache.
@@ -153,8 +146,6 @@ impl LinuxFile {
             mapping: RefCell::default(),
             resident: RefCell::new(Resident::new()),
             is_shedding: Cell::new(false),
-            persists_quickly: Cell::new(false),
-            persists_since: Cell::new(None),
         };
         Ok(Self {
             shard: Rc::clone(shard),
@@ -179,32 +170,6 @@ impl LinuxFile {
             Ok(stat) => Ok(u64::try_from(stat.st_size).unwrap_or(0)),
             Err(errno) => self.failed("measure")(errno),
         }
-    }
-
-    /// Whether the shard thread may block on the device. A slow or busy device would stall all its exports.
-    fn is_quick(&self) -> bool {
-        let is_busy = self.shard.ring.is_reading() || self.open.direct_io.is_in_flight();
-        // A hung `fdatasync` never reports its duration.
-        let since = self.open.persists_since.get();
-        let is_late = since.is_some_and(|began| shard::now().since(began) > QUICK_PERSIST_MAX);
-        self.open.persists_quickly.get() && !is_busy && !is_late
-    }
-
-    /// Runs `call`, an `fdatasync` that has not started yet, and records its effects and duration.
-    async fn persist_by(
-        &self,
-        call: impl Future<Output = Result<(), Errno>>,
-    ) -> Result<(), DiskError> {
-        let (began, number) = (shard::now(), self.open.resident.borrow_mut().persists());
-        self.open.persists_since.set(Some(began));
-        let outcome = call.await;
-        self.open.resident.borrow_mut().persisted(number);
-        // Dirty pages could not be evicted until now.
-        self.shed_if_over();
-        let took = shard::now().since(began);
-        self.open.persists_quickly.set(took <= QUICK_PERSIST_MAX);
-        self.open.persists_since.set(None);
-        outcome.or_else(self.failed("persist"))
     }
 
     /// Records that `bytes` are in the page cache, and starts eviction if needed.
@@ -369,19 +334,25 @@ impl LinuxFile {
         mut at: u64,
         source: &Self,
         mut rest: Range<u64>,
+        flags: ReadWriteFlags,
     ) -> Result<(), DiskError> {
         let is_aligned = (at | rest.start | rest.end).is_multiple_of(DIRECT_ALIGN);
-        let (Device::Direct(fd), true) = (&self.open.device, is_aligned) else {
-            return copy_through_buffer(self, at, source, rest).await;
+        let direct = match &self.open.device {
+            Device::Direct(fd) if is_aligned => source.mapping_to(rest.end).map(|it| (fd, it)),
+            _ => None,
         };
-        let Some(mapping) = source.mapping_to(rest.end) else {
-            return copy_through_buffer(self, at, source, rest).await;
+        let Some((fd, mapping)) = direct else {
+            copy_through_buffer(self, at, source, rest).await?;
+            if flags.contains(ReadWriteFlags::DSYNC) {
+                self.persist().await?;
+            }
+            return Ok(());
         };
         let _in_flight = self.open.direct_io.begin().await;
         let target = at..at + (rest.end - rest.start);
         while !rest.is_empty() {
             let (ring, piece) = (&self.shard.ring, rest.clone());
-            match ring.write_mapped(fd, at, &mapping, piece).await {
+            match ring.write_mapped(fd, at, (&mapping, piece), flags).await {
                 // A write to a regular file makes progress or fails.
                 Ok(0) => return self.failed("write")(Errno::IO),
                 Ok(count) => (at, rest.start) = (at + bytes(count), rest.start + bytes(count)),
@@ -514,21 +485,28 @@ impl File for LinuxFile {
     }
 
     async fn copy_from(&self, at: u64, source: &Self, bytes: Range<u64>) -> Result<(), DiskError> {
-        self.copy(at, source, bytes).await?;
+        self.copy(at, source, bytes, ReadWriteFlags::empty())
+            .await?;
+        check_writeback(&source.open.fd).or_else(source.failed("write back"))
+    }
+
+    async fn copy_durably_from(
+        &self,
+        at: u64,
+        source: &Self,
+        bytes: Range<u64>,
+    ) -> Result<(), DiskError> {
+        self.copy(at, source, bytes, ReadWriteFlags::DSYNC).await?;
         check_writeback(&source.open.fd).or_else(source.failed("write back"))
     }
 
     async fn persist(&self) -> Result<(), DiskError> {
-        self.persist_by(self.shard.ring.fdatasync(&self.open.fd))
-            .await
-    }
-
-    async fn persist_in_place(&self) -> Result<(), DiskError> {
-        if !self.is_quick() {
-            return self.persist().await;
-        }
-        self.persist_by(async { rustix::fs::fdatasync(&self.open.fd) })
-            .await
+        let number = self.open.resident.borrow_mut().persists();
+        let outcome = self.shard.ring.fdatasync(&self.open.fd).await;
+        self.open.resident.borrow_mut().persisted(number);
+        // Dirty pages could not be evicted until now.
+        self.shed_if_over();
+        outcome.or_else(self.failed("persist"))
     }
 
     fn expect_read(&self, bytes: Range<u64>) {

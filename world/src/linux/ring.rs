@@ -353,7 +353,8 @@ impl Ring {
     }
 
     /// Whether disk reads are in flight.
-    pub(crate) fn is_reading(&self) -> bool {
+    #[cfg(test)]
+    fn is_reading(&self) -> bool {
         Rc::strong_count(&self.counted_reads) > 1
             || self.queued_reads.available_permits() < QUEUED_READS_MAX
     }

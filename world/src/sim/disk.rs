@@ -277,6 +277,17 @@ impl Opening {
         Ok(())
     }
 
+    fn persist_bytes(&self, sim: &Sim, at: u64, len: usize) -> Result<(), DiskError> {
+        let (faults, mark) = (self.faults(), self.state.borrow().mark());
+        if sim.chance(|chance| chance.hit(faults.persist_error)) {
+            sim.chance(|chance| self.state.borrow_mut().persist_failed(mark, chance));
+            return Err(self.failed("persist", DiskErrorKind::Io(EIO)));
+        }
+        self.state.borrow_mut().persisted_bytes(at, len);
+        self.world.trace(format_args!("persist {at}+{len}"));
+        Ok(())
+    }
+
     fn grow(&self, to: u64) -> Result<(), DiskError> {
         if !self.has_room(to) {
             return Err(self.failed("grow", DiskErrorKind::Full));
@@ -374,6 +385,21 @@ impl File for SimFile {
             source.path.display()
         );
         written
+    }
+
+    async fn copy_durably_from(
+        &self,
+        at: u64,
+        source: &Self,
+        bytes: std::ops::Range<u64>,
+    ) -> Result<(), DiskError> {
+        let len = usize::try_from(bytes.end - bytes.start).expect("a length fits usize");
+        self.copy_from(at, source, bytes).await?;
+        let opening = Rc::clone(&self.opening);
+        opening.world.begin().await;
+        let spread = opening.world.sim.shared.config.delays.persist;
+        let effect = move |sim: &Sim| opening.persist_bytes(sim, at, len);
+        self.opening.perform(spread, effect).await
     }
 
     async fn persist(&self) -> Result<(), DiskError> {

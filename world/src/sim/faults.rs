@@ -336,6 +336,25 @@ impl FileState {
         self.named = true;
     }
 
+    /// Makes the cached content of `len` bytes durable, and nothing else.
+    pub(super) fn persisted_bytes(&mut self, at: u64, len: usize) {
+        let mut content = vec![0; len];
+        self.kernel.read(at, &mut content);
+        self.durable.write(at, &content);
+        self.durable_len = self.durable_len.max(at + offset(len));
+        // An earlier write to these bytes must not come back after a power cut.
+        for unsynced in &mut self.unsynced {
+            if let Change::Data { at: from, bytes } = &mut unsynced.change
+                && *from < at + offset(len)
+                && at < *from + offset(bytes.len())
+            {
+                let mut updated = bytes.to_vec();
+                overlay(*from, &mut updated, at, &content);
+                *bytes = updated.into();
+            }
+        }
+    }
+
     /// Fails a persist of the changes up to `mark`, and loses a random subset of them.
     pub(super) fn persist_failed(&mut self, mark: u64, chance: &mut Chance) {
         self.settle(mark, |change| match change {

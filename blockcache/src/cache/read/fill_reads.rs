@@ -238,7 +238,6 @@ impl<W: World> Cache<W> {
 
     /// Locates the pages and records the upcoming read.
     fn find(&self, key: FillKey, pages: &Range<u32>) -> Option<Found<'_, W>> {
-        self.shared.log.borrow_mut().flush_predictor.read();
         let found = self.locate(key, pages)?;
         if found.owner.is_none() {
             self.shared.expect_read(found.place.at, pages.len() as u64);

@@ -287,7 +287,6 @@ impl<W: World> Shared<W> {
     /// How many leading frames fit in the open chunk. Opens the next chunk if needed.
     fn room_for_fills(&self, frames: &[(FillKey, Bytes)]) -> Option<usize> {
         let mut log = self.log.borrow_mut();
-        log.flush_predictor.read();
         let mut open = self.open_fills.borrow_mut();
         if open
             .as_ref()

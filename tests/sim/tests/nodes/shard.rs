@@ -2346,11 +2346,15 @@ fn a_node_whose_log_has_stopped_takes_no_volume_from_those_that_can_have_it() {
 #[test]
 fn writes_that_a_failed_fsync_lost_are_accepted_by_number_and_the_flushed_ones_kept() {
     let mut accepted = 0;
-    for seed in 0..20 {
+    for seed in 0..40 {
         accepted += simulate(seed, |sim| async move {
             fail_a_flush(&sim).await;
             let a = start(&sim, "a").await;
             let Some(damage) = a.get("vm").await.damage else {
+                let device = a.connect("vm").await.expect("opened");
+                for n in 1..40 {
+                    assert_eq!(stamp(&device, n).await, 2, "page {n} is lost unnoticed");
+                }
                 return 0;
             };
             let device = a.connect("vm").await.expect("shown");
@@ -2386,7 +2390,7 @@ fn writes_that_a_failed_fsync_lost_are_accepted_by_number_and_the_flushed_ones_k
     assert!(accepted > 5, "{accepted} losses");
 }
 
-/// Leaves the log of a node that was killed with a damaged volume `vm`, by most seeds.
+/// Leaves the log of a node that was killed with a damaged volume `vm`, by some seeds.
 async fn fail_a_flush(sim: &Sim) -> HostId {
     let a = start(sim, "a").await;
     let host = a.world.host();
@@ -2422,7 +2426,7 @@ async fn accept_and_die(sim: &Sim, host: HostId) -> Option<u64> {
 #[test]
 fn what_was_kept_of_a_loss_is_published_by_the_next_start() {
     let mut accepted = 0;
-    for seed in 0..20 {
+    for seed in 0..40 {
         accepted += simulate(seed, |sim| async move {
             let Some(kept) = accept_and_die(&sim, fail_a_flush(&sim).await).await else {
                 return 0;
@@ -2441,7 +2445,7 @@ fn what_was_kept_of_a_loss_is_published_by_the_next_start() {
 #[test]
 fn no_request_passes_over_what_was_kept_of_a_loss() {
     let mut accepted = [0; 3];
-    for (seed, request) in (0..18).zip((0..3).cycle()) {
+    for (seed, request) in (0..48).zip((0..3).cycle()) {
         accepted[request] += simulate(seed, move |sim| async move {
             let Some(kept) = accept_and_die(&sim, fail_a_flush(&sim).await).await else {
                 return 0;

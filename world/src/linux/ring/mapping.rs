@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::rc::Rc;
 
 use io_uring::{opcode, types};
-use rustix::io::Errno;
+use rustix::io::{Errno, ReadWriteFlags};
 use rustix::mm::{MapFlags, ProtFlags};
 
 use super::{Held, Ring, TRANSFER_BYTES_MAX, transferred};
@@ -74,11 +74,13 @@ impl Ring {
         &self,
         fd: &Rc<OwnedFd>,
         at: u64,
-        mapping: &Rc<Mapping>,
-        bytes: Range<u64>,
+        (mapping, bytes): (&Rc<Mapping>, Range<u64>),
+        flags: ReadWriteFlags,
     ) -> Result<usize, Errno> {
         let (start, len) = mapping.transfer(bytes);
-        let entry = opcode::Write::new(types::Fd(fd.as_raw_fd()), start, len).offset(at);
+        let entry = opcode::Write::new(types::Fd(fd.as_raw_fd()), start, len)
+            .offset(at)
+            .rw_flags(flags.bits().cast_signed());
         let held = Held {
             mapping: Some(Rc::clone(mapping)),
             ..Held::of(fd)
