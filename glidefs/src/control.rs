@@ -17,7 +17,7 @@ use utoipa::ToSchema;
 use world::sync::oneshot;
 
 pub use error::{ControlError, ControlErrorKind};
-pub(crate) use error::{Envelope, RequestError, Responder};
+pub(crate) use error::{Envelope, RequestError, Responder, Routing};
 pub(crate) use glidefs_client::types::Reason;
 pub use glidefs_client::types::{
     AcceptLossDocument, CacheSetting, CachedDocument, CollectedDocument, ConfirmDocument,

@@ -6,7 +6,6 @@ use utoipa::ToSchema;
 use world::sync::oneshot;
 
 use super::{ExportDocument, Reply, Request};
-use crate::export::context::shard_map::Route;
 
 /// A refused or failed request. `kind` determines the HTTP status.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, thiserror::Error, ToSchema)]
@@ -149,11 +148,17 @@ pub(super) struct Details {
     pub(super) is_misrouted: bool,
 }
 
+/// How a request reached its shard.
+pub(crate) trait Routing: std::fmt::Debug + Send + Sync {
+    /// Whether the export has since been confirmed to be on another shard.
+    fn is_outdated(&self) -> bool;
+}
+
 /// Replies to a request. The details of an error take a second channel.
 #[derive(Debug, Default)]
 pub(crate) struct Responder {
     details: Option<oneshot::Sender<Details>>,
-    route: Option<Box<Route>>,
+    route: Option<Box<dyn Routing>>,
 }
 
 impl Responder {
@@ -163,9 +168,11 @@ impl Responder {
         (Self { details, route }, receiver)
     }
 
-    pub(crate) fn via(self, route: Route) -> Self {
-        let route = Some(Box::new(route));
-        Self { route, ..self }
+    pub(crate) fn via(self, route: impl Routing + 'static) -> Self {
+        Self {
+            route: Some(Box::new(route)),
+            ..self
+        }
     }
 
     /// Sends the details first, so that the requester has them when the error arrives. The requester may have left.

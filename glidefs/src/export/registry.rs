@@ -376,12 +376,15 @@ impl<W: World> Registry<W> {
                 ))
             }
             Role::ReadOnly => Ok(Way::IsFree),
-            // It was opened standalone, and another node has since put it in a group. A forced publish makes it notice.
+            // It was opened standalone, and another node has since put it in a group. The store makes it notice.
             Role::ReadWrite => {
-                export.orders.carry();
-                Err(ConnectError::Unavailable(format!(
-                    "export `{other}`, a member of the same group, is still open separately on this node; try again shortly"
-                )))
+                Box::pin(confirm(&self.context, &export)).await?;
+                match self.get(other) {
+                    None => Ok(Way::Waited),
+                    Some(_) => Err(ConnectError::Unavailable(format!(
+                        "export `{other}`, a member of the same group, is still open separately on this node; try again shortly"
+                    ))),
+                }
             }
             Role::Fenced => Err(still_used(
                 &export,

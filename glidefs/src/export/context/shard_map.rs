@@ -73,9 +73,8 @@ pub(crate) struct Route {
     pub(crate) shard: usize,
 }
 
-impl Route {
-    /// Whether the name has since been confirmed to be on another shard.
-    pub(crate) fn is_outdated(&self) -> bool {
+impl crate::control::Routing for Route {
+    fn is_outdated(&self) -> bool {
         let home = self.map.board().homes.get(&self.name).copied();
         home.is_some_and(|home| home.is_known && home.shard != self.shard)
     }

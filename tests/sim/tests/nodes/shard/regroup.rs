@@ -235,3 +235,21 @@ fn a_member_keeps_its_own_snapshots_and_generation() {
         );
     });
 }
+
+#[test]
+fn a_group_is_prepared_where_a_member_was_left_open_before_it_joined() {
+    simulate(1, |sim| async move {
+        let (left, owner) = (start(&sim, "a").await, start(&sim, "b").await);
+        left.put("data", 1.0).await.unwrap();
+        let how = PromoteDocument {
+            generation: Some(9),
+            ..PromoteDocument::default()
+        };
+        let promote = |name, reply| Request::Promote(name, how, reply);
+        owner.ask("data", promote).await.unwrap();
+        owner.put("root", 1.0).await.unwrap();
+        assert!(regroup(&owner, &["root", "data"]).await.unwrap());
+        assert_eq!(left.get("data").await.role, "read-write");
+        assert_eq!(left.prepare("root").await.unwrap().role, "prepared");
+    });
+}
