@@ -421,7 +421,7 @@ impl VmSettings {
         require(
             self.udp_ports.is_empty() || self.network.is_some() || !self.uses_runner_driver(),
             "udp_ports",
-            "need a named network, unless the VM runs on QEMU without a flake",
+            "need a named network, unless the VM runs on QEMU without a flake's runner",
         )
     }
 
@@ -541,7 +541,7 @@ impl VmSettings {
         require(
             self.devices.is_empty(),
             "devices",
-            "need QEMU without a flake",
+            "need QEMU without a flake's runner",
         )?;
         require(
             spec.cpus <= self.vmm().cpus_max(),
@@ -551,7 +551,7 @@ impl VmSettings {
         require(
             self.firmware.is_none() && self.machine_type.is_none() && self.cpu_model.is_none(),
             "firmware, machine_type and cpu_model",
-            "apply only to QEMU without a flake",
+            "apply only to QEMU without a flake's runner",
         )?;
         let ignored = Self {
             shares: Vec::new(),
@@ -559,7 +559,7 @@ impl VmSettings {
         };
         require(
             self.runner.is_none() || !ignored.configures_guest(),
-            "hostname, ssh_keys, user_data, command and env",
+            "hostname, ssh_keys, user_data, command, env, mounts and secrets",
             "set these in the flake's NixOS configuration",
         )
     }

@@ -126,3 +126,30 @@ impl TryFrom<String> for PciAddress {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cpu(features: &[&str]) -> Cpu {
+        Cpu {
+            vendor: None,
+            features: features.iter().map(|it| (*it).to_owned()).collect(),
+        }
+    }
+
+    #[test]
+    fn a_guest_on_a_newer_cpu_sees_only_the_features_that_it_booted_with() {
+        let newer = Abilities {
+            cpu: cpu(&["aes", "avx2", "avx512f"]),
+            ..Abilities::default()
+        };
+        let older = cpu(&["aes"]);
+        assert_eq!(
+            newer.model_as_seen(&older, "host"),
+            "host,avx2=off,avx512f=off"
+        );
+        assert_eq!(newer.model_as_seen(&newer.cpu, "host"), "host");
+        assert_eq!(newer.model_as_seen(&older, "EPYC,+aes"), "EPYC,+aes");
+    }
+}

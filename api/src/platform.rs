@@ -198,7 +198,7 @@ impl VmSettings {
 
     fn memory_obstacle(&self, capable: &[Vmm]) -> Option<String> {
         if self.runner.is_some() {
-            Some("a microvm.nix VM".to_owned())
+            Some("a VM with a microvm.nix runner".to_owned())
         } else if !self.shares.is_empty() {
             Some("a VM with shares".to_owned())
         } else if !self.devices.is_empty() {

@@ -104,14 +104,14 @@ impl Manifest {
     ) -> Result<(), ManifestError> {
         for (file, table) in std::mem::take(&mut self.flakes) {
             let mut written = table.written.clone();
-            let path = format!("/v1/{}s/{}", table.kind.name, table.name());
-            let vm = if table.kind.name == kinds::Vm::INFO.name {
+            let kind = table.kind.name;
+            let vm = if kind == kinds::Vm::INFO.name {
                 &mut written
             } else {
                 written["template"]["name"] = table.written["name"].clone();
                 &mut written["template"]
             };
-            let image = match Box::pin(nix::expand_flake_in(cluster, &path, vm, &file.root)).await {
+            let image = match Box::pin(nix::expand_flake_in(cluster, kind, vm, &file.root)).await {
                 Err(ManifestError::Input(why)) => Err(ManifestError::Input(file.locate(why))),
                 image => image,
             }?;

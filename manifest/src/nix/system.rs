@@ -8,9 +8,11 @@ use std::process::Command;
 use blixard_api::apply::Outcome;
 use blixard_api::definition::{Share, VmSettings};
 use blixard_api::error::ErrorCode;
-use blixard_api::image::{FROM_PREFIX, flake_command_line};
+use blixard_api::image::{FROM_PREFIX, Image, flake_command_line};
+use blixard_api::kinds;
 use blixard_api::model::{Name, Port};
 use blixard_api::platform::Vmm;
+use blixard_api::resource::ResourceKind as _;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -80,15 +82,16 @@ pub fn expand_flake(vm: &mut Value, root: &Root) -> Result<(), String> {
         return Ok(());
     };
     let system = flake.evaluate(Some(Boot::Runner), root)?;
-    system.write_into(vm, &flake.name, None).map(drop)
+    let image = image_name(&flake.name, kinds::Vm::INFO.name);
+    system.write_into(vm, &flake.name, image, None).map(drop)
 }
 
 /// Like [`expand_flake`], but the VM boots from an image if it can. Returns that image, which the caller has to import.
 ///
-/// `path` is the API path of the VM or its deployment. One that exists keeps its way of booting, unless the table has `boot`.
+/// `kind` is `vm` or `deployment`. One that exists keeps its way of booting, unless the table has `boot`.
 pub async fn expand_flake_in(
     cluster: &impl Cluster,
-    path: &str,
+    kind: &str,
     vm: &mut Value,
     root: &Root,
 ) -> Result<Option<import::Arguments>, ManifestError> {
@@ -97,7 +100,8 @@ pub async fn expand_flake_in(
     };
     let invalid = |why: String| ManifestError::Input(format!("VM `{}`: {why}", flake.name));
     let is_upgraded = Box::pin(boots_flake_images(cluster)).await?;
-    let (current, root_disk) = Box::pin(current_boot(cluster, path)).await?;
+    let path = format!("/v1/{kind}s/{}", flake.name);
+    let (current, root_disk) = Box::pin(current_boot(cluster, &path)).await?;
     let boot = match flake.boot.or(current) {
         Some(Boot::Image) if !is_upgraded => {
             return Err(invalid(
@@ -110,8 +114,15 @@ pub async fn expand_flake_in(
     let system = flake.evaluate(boot, root).map_err(ManifestError::Input)?;
     let mut notes = vec![system.explain(&flake, is_upgraded).map_err(invalid)?];
     let image = system
-        .write_into(vm, &flake.name, root_disk)
+        .write_into(vm, &flake.name, image_name(&flake.name, kind), root_disk)
         .map_err(invalid)?;
+    if let Some(name) = image.as_ref().map(|it| &it.name)
+        && Box::pin(is_other_image(cluster, name)).await?
+    {
+        return Err(invalid(format!(
+            "its flake would replace the image `{name}`, which was not built from a flake; choose another name, or delete that image"
+        )));
+    }
     notes.extend(system.notes);
     if !system.has_agent && vm["network"].is_null() && vm["ports"] != json!([]) {
         let why = "its forwarded ports need the guest agent: enable `services.blixard-guest` in the flake, or join a network";
@@ -145,6 +156,14 @@ async fn boots_flake_images(cluster: &impl Cluster) -> Result<bool, ManifestErro
     };
     let too_old = [Some(ErrorCode::Invalid), Some(ErrorCode::UpgradeRequired)];
     Ok(plan.iter().all(|it| !too_old.contains(&it.code)))
+}
+
+async fn is_other_image(cluster: &impl Cluster, name: &Name) -> Result<bool, ManifestError> {
+    let path = format!("/v1/images/{name}");
+    match cluster.call::<Image>(Method::GET, &path, None).await {
+        Err(error) if error.is_absent() => Ok(false),
+        newest => Ok(newest?.flake_volumes().is_none()),
+    }
 }
 
 /// How an existing VM boots its flake, and the disk that has its image. A rollback to a snapshot can rename that disk.
@@ -262,14 +281,34 @@ impl System {
         })
     }
 
+    fn check_volume_names(&self, vm: &Name, suffixes: &[String]) -> Result<(), String> {
+        for (index, (volume, suffix)) in self.volumes.iter().zip(suffixes).enumerate() {
+            let (file, disk) = (&volume.image, format!("{vm}-{suffix}"));
+            if let Err(why) = disk.parse::<Name>() {
+                return Err(format!(
+                    "the volume {file} cannot become a disk: {why}; rename the volume or the VM"
+                ));
+            }
+            if let Some(first) = suffixes[..index].iter().position(|it| it == suffix) {
+                return Err(format!(
+                    "the volumes {} and {file} would both be the disk `{disk}`; rename one",
+                    self.volumes[first].image
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Builds a runner at once, because its path is part of the VM. An image is built when it is imported.
     fn write_into(
         &self,
         vm: &mut Value,
         name: &Name,
+        image: Name,
         root_disk: Option<String>,
     ) -> Result<Option<import::Arguments>, String> {
         let suffixes = Vec::from_iter(self.volumes.iter().map(|it| suffix(name, &it.image)));
+        self.check_volume_names(name, &suffixes)?;
         let volumes = self.volumes.iter().zip(&suffixes).map(|(volume, suffix)| {
             let size_gb = f64::from(volume.size_mb.unwrap_or(1024)) / 1024.0;
             json!({"name": format!("{name}-{suffix}"), "size_gb": size_gb})
@@ -291,7 +330,6 @@ impl System {
             return Ok(None);
         };
         check_settings(vm)?;
-        let image: Name = image_name(name);
         let root = json!({"name": root_disk.as_deref().unwrap_or(name.as_str()), "from": format!("{FROM_PREFIX}{image}")});
         vm["disks"] = std::iter::once(root).chain(volumes).collect();
         let command_line = flake_command_line(&suffixes, command_line);
@@ -312,16 +350,15 @@ fn check_settings(vm: &Value) -> Result<(), String> {
     settings.check_for_flake().map_err(str::to_owned)
 }
 
-/// A hash keeps long names apart.
-fn image_name(vm: &Name) -> Name {
-    let short = || {
-        format!(
-            "{:.40}-{:.8}-flake",
-            vm.as_str(),
-            blake3::hash(vm.as_str().as_bytes()).to_hex().as_str()
-        )
+/// The ending keeps a VM apart from a deployment of the same name, and a hash keeps long names apart.
+fn image_name(owner: &Name, kind: &str) -> Name {
+    let ending = match kind == kinds::Vm::INFO.name {
+        true => "flake",
+        false => "flake-replica",
     };
-    let name = format!("{vm}-flake")
+    let hash = blake3::hash(owner.as_str().as_bytes()).to_hex();
+    let short = || format!("{:.40}-{:.8}-{ending}", owner.as_str(), hash.as_str());
+    let name = format!("{owner}-{ending}")
         .parse()
         .or_else(|_too_long| short().parse());
     name.expect("a valid name with a valid ending")

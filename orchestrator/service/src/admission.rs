@@ -69,7 +69,7 @@ pub(crate) fn check_image(state: &State, definition: &VmDefinition) -> Result<()
         None => spec.disks.first().is_some_and(|it| it.image().is_some()),
     };
     if !settings.secret_files.is_empty() && !is_supported {
-        return Err("`secret_files` needs an OCI image or `base`, imported by this version; import the image again, or use `secrets`".to_owned());
+        return Err("`secret_files` needs an OCI image, a flake or `base`, imported by this version; import the image again, or use `secrets`".to_owned());
     }
     let has_run = state
         .vms

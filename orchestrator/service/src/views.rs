@@ -37,7 +37,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
                 )
             }),
         created_disks: match state.schema {
-            6.. => vm.created.clone(),
+            6.. => state.own_disks(vm),
             // A node that is not upgraded yet deletes every disk.
             _ => vm.spec.disks.iter().map(|it| it.name.clone()).collect(),
         },

@@ -162,25 +162,12 @@ fn preferred(state: &State, vm: &Vm, cached: &BTreeMap<NodeId, Cached>) -> Vec<N
     {
         return vec![node];
     }
-    // Replicas spread out, so that the failure of a zone or a node leaves some running.
     if vm.guest.deployment.is_some() {
-        let is_sibling = |it: &&Vm| {
-            it.guest.deployment == vm.guest.deployment
-                && it.spec.name != vm.spec.name
-                && it.guest.retired_ms.is_none()
-        };
         let mut nodes: Vec<NodeId> = state.by_room().map(|it| it.1).filter(may).collect();
-        let siblings = |node: NodeId| state.on(node).filter(is_sibling).count();
-        let mut in_zone = BTreeMap::<_, usize>::new();
-        for node in state.nodes.keys() {
-            *in_zone.entry(state.zone(*node)).or_default() += siblings(*node);
-        }
+        let [current, all] = [false, true].map(|it| zones::crowding(state, vm, it));
         nodes.sort_by_cached_key(|node| {
-            (
-                in_zone[&state.zone(*node)],
-                siblings(*node),
-                Reverse(cached.get(node).map(|it| it.weighted_bytes)),
-            )
+            let warmth = cached.get(node).map(|it| it.weighted_bytes);
+            (current[node], all[node], Reverse(warmth))
         });
         return nodes;
     }

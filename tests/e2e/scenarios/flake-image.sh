@@ -172,6 +172,14 @@ check_snapshot_across_update() {
 }
 
 check_trash() {
+    blixard vm stop web
+    write_flake 55
+    in_flake blixard vm update web --flake .#web
+    blixard vm delete web 2>&1 | tee deleted
+    prints 0 awk '/Not deleting.*: web[,.]/ { n++ } END { print n + 0 }' deleted
+    blixard trash restore web
+    blixard vm start web
+    eventually prints '55 kept' guest web 'echo "$(cat /run/index.html) $(cat /var/file)"'
     blixard vm delete web
     blixard trash restore web
     blixard vm start web
@@ -211,10 +219,31 @@ check_deployment() {
     in_flake blixard apply -f site.toml
     write_flake 7
     in_flake blixard apply -f site.toml
+    prints 2 versions site-flake-replica
+    write_flake 7 'volumes = [{ image = "log.img"; size = 64; mountPoint = "/log"; label = "log"; }];'
+    in_flake blixard apply -f site.toml
     mapfile -t replicas < <(blixard --json deployment show site | jq -r '.vms[]')
     prints "7 ${replicas[0]}" guest "${replicas[0]}" 'echo "$(cat /run/index.html) $(hostname)"'
     differs "$(guest "${replicas[0]}" 'cat /etc/machine-id')" guest "${replicas[1]}" 'cat /etc/machine-id'
     blixard deployment delete site
+}
+
+check_names() {
+    local log='{ image = "log.img"; size = 64; mountPoint = "/log"; label = "log"; }'
+    local var='{ image = "var.img"; size = 64; mountPoint = "/var"; label = "var"; }'
+    write_flake 1
+    in_flake blixard vm create order --flake .#web
+    guest order 'echo kept >/var/file; sync'
+    write_flake 1 "volumes = [$log $var];"
+    in_flake blixard vm update order --flake .#web --restart
+    eventually prints kept guest order 'cat /var/file'
+    blixard vm delete order --purge
+    write_flake 1 "volumes = [$var ${var/var.img/b/var.img}];"
+    refuses 'would both be the disk' in_flake blixard vm create mine --flake .#web
+    write_flake 1
+    head -c 1M /dev/zero >mine.raw
+    blixard image import mine-flake mine.raw
+    refuses 'not built from a flake' in_flake blixard vm create mine --flake .#web
 }
 
 check_package() {
@@ -259,7 +288,7 @@ write_flake 1
 start_cluster 2
 if [[ $LENGTH == long ]]; then
     join_node 3
-    run_steps create refusals secrets_and_mounts snapshot_across_update trash backup deployment gitops package conversion failover
+    run_steps create refusals secrets_and_mounts snapshot_across_update trash backup deployment gitops names package conversion failover
 else
     run_steps create wake_elsewhere migrate fork update rollback drain
 fi

@@ -140,9 +140,9 @@ impl Settings {
         context: &Context,
         name: &Name,
     ) -> Result<(Value, Option<Box<import::Arguments>>), Failure> {
-        let (mut table, path) = (self.table(name)?, format!("/v1/vms/{name}"));
+        let mut table = self.table(name)?;
         let root = Root::working_directory();
-        let image = Box::pin(nix::expand_flake_in(context, &path, &mut table, &root)).await?;
+        let image = Box::pin(nix::expand_flake_in(context, "vm", &mut table, &root)).await?;
         Ok((table, image.map(Box::new)))
     }
 

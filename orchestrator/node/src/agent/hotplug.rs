@@ -60,7 +60,7 @@ pub fn obstacle(state: &State, vm: &Vm, next: &VmDefinition, disk: &Name) -> Opt
     } else if vm.runs_at().is_none() {
         Some("it is suspended, starting or stopping")
     } else if vm.guest.settings.uses_runner_driver() {
-        Some("only QEMU without a flake can change disks while it runs")
+        Some("only QEMU without a flake's runner can change disks while it runs")
     } else if vm.guest.slots.is_none() {
         Some("it booted before every node was upgraded")
     } else if !state.backing(disk).class.is_glidefs() {

@@ -31,7 +31,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 self.fetch(&image, Part::Initrd)
             );
             (resolved.spec.kernel, resolved.spec.initrd) = (kernel?, initrd?);
-            let identity = image.flake_volumes().map(|_| systemd_identity(vm));
+            let identity = image
+                .flake_volumes()
+                .map(|it| systemd_identity(vm, it.len()));
             resolved.spec.command_line = format!(
                 "{}{} {}",
                 identity.unwrap_or_default(),
@@ -99,14 +101,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 }
 
 /// Kernel parameters that tell the VMs of one flake apart. Only forks and replicas lose the flake's host name.
-fn systemd_identity(vm: &Vm) -> String {
+fn systemd_identity(vm: &Vm, flake_volumes: usize) -> String {
     let (name, settings) = (&vm.spec.name, &vm.guest.settings);
     let id = blake3::hash(name.as_str().as_bytes()).to_hex();
-    let is_fork = vm
-        .spec
-        .disks
-        .iter()
-        .any(|it| it.from.is_some() && it.image().is_none());
+    // An update gives a fork the image as its first disk, and leaves the sources of its volumes.
+    let mut own = vm.spec.disks.iter().take(1 + flake_volumes);
+    let is_fork = own.any(|it| it.from.is_some() && it.image().is_none());
     let is_copy = is_fork || vm.guest.deployment.is_some();
     let hostname = settings.hostname.as_ref().or(is_copy.then_some(name));
     let hostname = hostname.map(|it| format!("systemd.hostname={} ", it.local()));

@@ -174,8 +174,17 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
         .await
     }
 
-    /// Refuses a spec that could not work, whatever the cluster's state.
-    pub(crate) async fn check_spec(
+    /// Refuses a spec that could not work on these nodes or with its image.
+    pub(crate) async fn check_spec(&self, vm: &VmDefinition) -> Result<()> {
+        self.check_runnable(vm).await?;
+        self.cluster
+            .known()
+            .look(|state| admission::check_init(state, &vm.spec, &vm.settings))
+            .map_err(ApiError::conflict)
+    }
+
+    /// Leaves out the image's own demands, because an apply plans a VM before it uploads its image.
+    pub(crate) async fn check_runnable(
         &self,
         VmDefinition { spec, settings }: &VmDefinition,
     ) -> Result<()> {
@@ -187,10 +196,6 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
         self.cluster
             .known()
             .look(|state| admission::check_platform(state, spec, settings))
-            .map_err(ApiError::conflict)?;
-        self.cluster
-            .known()
-            .look(|state| admission::check_init(state, spec, settings))
             .map_err(ApiError::conflict)?;
         if let Some(why) = self.hypervisor.capabilities().refuse(spec) {
             return Err(ApiError::invalid(why));

@@ -54,7 +54,9 @@ impl Rules for kinds::Deployment {
     fn validate(state: &State, spec: &Self::Spec) -> Result<()> {
         let replica = blixard_api::deployment::replica(&spec.template, "000000")
             .map_err(crate::ApiError::invalid)?;
-        crate::admission::check_image(state, &replica).map_err(crate::ApiError::conflict)
+        crate::admission::check_init(state, &spec.template.spec, &spec.template.settings)
+            .and_then(|()| crate::admission::check_image(state, &replica))
+            .map_err(crate::ApiError::conflict)
     }
 
     fn footprint(state: &State, spec: &Self::Spec) -> Footprint {
@@ -90,7 +92,7 @@ impl Rules for kinds::Deployment {
     }
 
     async fn prepare(node: &Node, spec: &mut Self::Spec, _: &mut Host) -> Result<()> {
-        node.check_spec(&spec.template).await
+        node.check_runnable(&spec.template).await
     }
 
     fn changes(_: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Change>> {

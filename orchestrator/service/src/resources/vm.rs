@@ -115,6 +115,7 @@ impl Rules for kinds::Vm {
             ));
         }
         admission::check_change(state, &spec.spec)?;
+        admission::check_init(state, &spec.spec, &spec.settings).map_err(ApiError::conflict)?;
         admission::check_image(state, spec).map_err(ApiError::conflict)
     }
 
@@ -194,7 +195,7 @@ impl Rules for kinds::Vm {
     }
 
     async fn prepare(node: &Node, spec: &mut Self::Spec, _: &mut Host) -> Result<()> {
-        node.check_spec(spec).await
+        node.check_runnable(spec).await
     }
 
     fn changes(state: &State, spec: Self::Spec, _: &Host) -> Result<Vec<Change>> {

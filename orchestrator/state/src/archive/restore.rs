@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_api::access::default_namespace;
 use blixard_api::definition::VmDefinition;
+use blixard_api::image::{FROM_PREFIX, Image};
 use blixard_api::model::{DiskSpec, Name};
 use blixard_api::recovery::RestorePoint;
 use blixard_api::storage::Backing;
@@ -141,17 +142,7 @@ impl State {
         name: &Name,
         names: &BTreeMap<Name, Name>,
     ) -> Result<(), String> {
-        let mut vm = Box::new(saved.definition.clone());
-        if vm.spec.name.local() != name.local() {
-            // A copy must not serve old data in the place of the original.
-            (
-                vm.spec.ports,
-                vm.settings.udp_ports,
-                vm.spec.labels,
-                vm.settings.hostname,
-            ) = Default::default();
-        }
-        vm.spec.name = name.clone();
+        let mut vm = renamed(&saved.definition, name);
         let mut gone = Vec::new();
         for (index, disk) in vm.spec.disks.iter_mut().enumerate() {
             let kernel = saved.kernel_image.as_ref().filter(|_| index == 0);
@@ -168,6 +159,17 @@ impl State {
                     (disk.name, disk.from) = (new.clone(), None);
                     plan.copies.push(new.clone());
                     plan.disks.push((new, copy));
+                }
+                None if index == 0
+                    && let Some(image) = self.pending_root(saved, image.as_ref()) =>
+                {
+                    disk.from = Some(format!("{FROM_PREFIX}{image}"));
+                    if saved.definition.spec.name != *name || self.exists(Kind::Volume, &disk.name)
+                    {
+                        disk.name = self.free_disk_name(name, &disk.name, |it| {
+                            plan.disks.iter().any(|disk| disk.0 == *it)
+                        })?;
+                    }
                 }
                 None if self.volumes.contains_key(&disk.name) => {}
                 None if self.schema >= 12 && index > 0 => gone.push(disk.name.clone()),
@@ -227,6 +229,14 @@ impl State {
                     .cloned()
             }
         }
+    }
+
+    /// The image of a root disk that was saved between a change of its image and the next start, when it does not exist.
+    fn pending_root(&self, saved: &SavedVm, image: Option<&Name>) -> Option<&Image> {
+        let root = &saved.definition.spec.disks.first()?.name;
+        let existed = saved.created.contains(root) || saved.kept.iter().any(|it| *it.name == *root);
+        self.image(image?)
+            .filter(|it| self.schema >= 13 && !existed && it.is_replaceable())
     }
 
     /// The saved image version. If that is deleted, a VM that needs its kernel gets the newest version.
@@ -322,13 +332,13 @@ impl State {
                 self.volumes.insert(disk.clone(), it.size_gb);
             }
         }
+        let exists = |disk: &Name| {
+            plan.disks.iter().any(|it| it.0 == *disk) || self.volumes.contains_key(disk)
+        };
+        let disks = definition.spec.disks.iter().map(|it| it.name.clone());
+        let made = disks.filter(exists).collect();
         let vm = self.vm(name)?;
-        vm.made = definition
-            .spec
-            .disks
-            .iter()
-            .map(|it| it.name.clone())
-            .collect();
+        vm.made = made;
         vm.images.clone_from(&plan.images);
         if let Some((memory, (_, hardware))) = memory.zip(saved.memory) {
             (vm.memory, vm.guest.cpu) = (Some(memory.clone()), saved.cpu);
@@ -379,4 +389,19 @@ impl Saved {
             .filter(|(old, _)| self.disks.iter().any(|it| *it.name == *old))
             .collect())
     }
+}
+
+fn renamed(definition: &VmDefinition, name: &Name) -> Box<VmDefinition> {
+    let mut vm = Box::new(definition.clone());
+    if vm.spec.name.local() != name.local() {
+        // A copy must not serve old data in the place of the original.
+        (
+            vm.spec.ports,
+            vm.settings.udp_ports,
+            vm.spec.labels,
+            vm.settings.hostname,
+        ) = Default::default();
+    }
+    vm.spec.name = name.clone();
+    vm
 }

@@ -339,6 +339,17 @@ impl State {
                 || !is_available(vm))
     }
 
+    /// Whether a rollout is going to replace this replica.
+    pub(crate) fn is_outdated_replica(&self, vm: &Vm) -> bool {
+        let deployment = vm.guest.deployment.as_ref();
+        deployment
+            .and_then(|it| self.deployments.get(it))
+            .is_some_and(|it| {
+                let member = it.members.get(&vm.spec.name);
+                member.is_some_and(|member| member.revision != it.active.number)
+            })
+    }
+
     fn serving<'a>(&'a self, it: &'a Deployment) -> impl Iterator<Item = (&'a Vm, &'a Member)> {
         let all = it
             .members

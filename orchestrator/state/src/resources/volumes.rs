@@ -76,7 +76,7 @@ impl State {
                 .reduce(f64::max)
                 .ok_or_else(|| ResourceError::NotFound(Kind::Volume, name.clone()))?,
             vm: vm.map(|it| it.spec.name.clone()),
-            is_deleted_with_vm: vm.is_some_and(|it| it.created.contains(name)),
+            is_deleted_with_vm: vm.is_some_and(|it| self.own_disks(it).contains(name)),
         })
     }
 

@@ -1,5 +1,6 @@
 //! Placement by cache reports.
 
+use blixard_api::definition::Health;
 use serde_json::{Value, json};
 
 use super::warmth::{CachedVolume, REPORT_VOLUMES_MAX};
@@ -223,4 +224,32 @@ fn replicas_spread_over_zones_before_nodes() {
         commands = state.rollout_commands(1);
     }
     assert_eq!([1, 2, 3].map(|it| state.on(NodeId(it)).count()), [1, 1, 2]);
+}
+
+#[test]
+fn a_rollout_keeps_the_replicas_in_different_zones() {
+    let mut state = cluster_with_zones();
+    for revision in 0..5 {
+        let template = json!({"disks": [{"name": "web"}], "health": {"port": 80 + revision}});
+        let spec = json!({"name": "web", "replicas": 2, "template": template});
+        let spec = serde_json::from_value(spec).expect("a deployment");
+        let put = crate::DeploymentChange::Put(spec);
+        let mut commands = vec![crate::Change::Deployment(put)];
+        while let Some(command) = commands.pop() {
+            apply(&mut state, json!(command));
+            settle(&mut state, &Warmth::default());
+            let names = Vec::from_iter(state.vms.keys().cloned());
+            for name in names {
+                let vm = state.vm(&name).expect("listed");
+                (vm.phase, vm.guest.health) = match vm.wanted {
+                    Wanted::Running => (Phase::Running, Health::Ready),
+                    _ => (Phase::Stopped, Health::Starting),
+                };
+            }
+            commands = state.rollout_commands(1);
+        }
+        let is_current = |it: &&Vm| !state.is_outdated_replica(it);
+        let count = |node| state.on(NodeId(node)).filter(is_current).count();
+        assert_eq!([count(1) + count(2), count(3)], [1, 1], "{revision}");
+    }
 }

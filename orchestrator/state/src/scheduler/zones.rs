@@ -1,6 +1,8 @@
 //! Zones, which are the values of the node label `zone`. Pure.
 //!
-//! A zone is only ever a preference. All nodes without the label form one zone.
+//! A zone is only ever a preference. For spreading, all nodes without the label count as one zone.
+
+use std::collections::BTreeMap;
 
 use blixard_api::model::{Name, NodeId};
 
@@ -32,4 +34,27 @@ pub(super) fn to_stay_in<'a>(state: &'a State, vm: &Vm) -> Option<&'a Name> {
     nodes
         .any(|node| why_not(state, vm, node).is_none())
         .then_some(zone)
+}
+
+/// For each node, how many other replicas of the VM's deployment its zone has, and how many it has itself. Replicas
+/// spread out, so that the failure of a zone or a node leaves some running.
+pub(super) fn crowding(
+    state: &State,
+    vm: &Vm,
+    counts_outdated: bool,
+) -> BTreeMap<NodeId, (usize, usize)> {
+    let is_sibling = |it: &&Vm| {
+        it.guest.deployment == vm.guest.deployment
+            && it.spec.name != vm.spec.name
+            && it.guest.retired_ms.is_none()
+            && (counts_outdated || !state.is_outdated_replica(it))
+    };
+    let count = |node: &NodeId| (*node, state.on(*node).filter(is_sibling).count());
+    let on_node = Vec::from_iter(state.nodes.keys().map(count));
+    let mut in_zone = BTreeMap::<_, usize>::new();
+    for (node, count) in &on_node {
+        *in_zone.entry(state.zone(*node)).or_default() += count;
+    }
+    let both = |(node, count)| (node, (in_zone[&state.zone(node)], count));
+    on_node.into_iter().map(both).collect()
 }

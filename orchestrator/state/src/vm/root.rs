@@ -2,9 +2,11 @@
 //!
 //! The VM's root disk goes to the trash, and its name gets a new export, which the next start forks from the new image.
 
+use std::collections::BTreeSet;
+
 use blixard_api::definition::VmDefinition;
 use blixard_api::image::{BUILT_IN, COMMAND_LINE, FROM_PREFIX, Image};
-use blixard_api::model::VmSpec;
+use blixard_api::model::{Name, VmSpec};
 
 use crate::{Refused, State, Vm};
 
@@ -66,6 +68,13 @@ impl State {
             }
             _ => root.from.clone_from(&old.from),
         }
+    }
+
+    /// The disks that are deleted with the VM. They include a root disk that its next start would create.
+    pub fn own_disks(&self, vm: &Vm) -> BTreeSet<Name> {
+        let root = vm.spec.disks.first().map(|it| &it.name);
+        let pending = root.filter(|_| self.container_image(vm).is_some());
+        vm.created.iter().chain(pending).cloned().collect()
     }
 
     /// The VM must be on no node.
