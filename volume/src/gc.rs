@@ -10,5 +10,6 @@ pub(crate) mod ledger_store;
 pub(crate) mod maintenance;
 pub(crate) mod purge;
 pub(crate) mod repack;
+mod retained;
 pub(crate) mod space;
 pub(crate) mod sweep;

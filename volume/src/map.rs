@@ -9,5 +9,6 @@ pub(crate) mod node_cache;
 pub(crate) mod offline;
 pub(crate) mod reserved_runs;
 pub(crate) mod runs;
+mod shared;
 pub(crate) mod tail;
 pub(crate) mod writer;

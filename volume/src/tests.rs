@@ -23,6 +23,7 @@ mod prefix;
 mod purge;
 mod recent;
 mod renew;
+mod sharing;
 mod slots;
 mod snapshots;
 

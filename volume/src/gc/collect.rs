@@ -18,7 +18,7 @@ use world::{Instant, World};
 use super::ledger::{Dead, Ledger, ObjectId, Totals};
 use super::maintenance::MaintenanceConfig;
 use crate::format::name::object_key;
-use crate::format::root::Root;
+use crate::format::root::{Root, Snapshot};
 use crate::lineage::pins::Cleans;
 use crate::store::retry;
 use crate::{Hold, Now, Volume, VolumeError, is_of_fork};
@@ -45,29 +45,45 @@ pub struct Collected {
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     /// `None` until a round completes.
-    left: Option<Left>,
+    left: Option<Left<Totals>>,
+    /// The waste in segments that the last repack left in place for snapshots.
+    pub(super) retained: Option<Left<u64>>,
     /// When the last round was blocked by a pin, if it was.
     pub(crate) blocked_at: Option<Instant>,
 }
 
-/// Dead objects that a round examined and kept, most likely for a snapshot or pin.
+/// Garbage that was examined and kept, most likely for a snapshot or pin.
 #[derive(Debug)]
-struct Left {
-    totals: Totals,
+pub(super) struct Left<T> {
+    amount: T,
     at: Instant,
     /// The user snapshots at that time.
     snapshots: Vec<[u8; 16]>,
 }
 
+impl<T: Copy> Left<T> {
+    pub(super) fn new(amount: T, snapshots: &[Snapshot], at: Instant) -> Self {
+        let of_people = snapshots.iter().filter(|it| !is_of_fork(&it.name));
+        Self {
+            amount,
+            at,
+            snapshots: of_people.map(|it| it.id).collect(),
+        }
+    }
+
+    /// The amount, if it is probably still retained.
+    pub(super) fn still(&self, root: &Root, now: Instant) -> Option<T> {
+        let is_listed = |id: &[u8; 16]| root.snapshots.iter().any(|it| it.id == *id);
+        (now.since(self.at) < HELD_AGAIN && self.snapshots.iter().all(is_listed))
+            .then_some(self.amount)
+    }
+}
+
 impl Round {
     /// Totals of dead objects that are probably still retained, and so do not justify another round.
     pub(crate) fn left(&self, root: &Root, now: Instant) -> Totals {
-        let is_listed = |id: &[u8; 16]| root.snapshots.iter().any(|it| it.id == *id);
-        let left = self
-            .left
-            .as_ref()
-            .filter(|left| now.since(left.at) < HELD_AGAIN && left.snapshots.iter().all(is_listed));
-        left.map(|left| left.totals).unwrap_or_default()
+        let left = self.left.as_ref().and_then(|it| it.still(root, now));
+        left.unwrap_or_default()
     }
 }
 
@@ -150,17 +166,13 @@ impl<W: World> Volume<W> {
 
     /// Uses the root and totals from the start of the round, which did not examine objects that died later.
     fn end_round(&self, root: &Root, dead: Totals, collected: &Collected) {
-        let of_people = root.snapshots.iter().filter(|it| !is_of_fork(&it.name));
         let totals = Totals {
             dead_bytes: dead.dead_bytes.saturating_sub(collected.deleted_bytes),
             dead_objects: dead.dead_objects.saturating_sub(collected.deleted_objects),
             ..dead
         };
-        self.inner.state.borrow_mut().round.left = Some(Left {
-            totals,
-            at: self.inner.bucket.world().now(),
-            snapshots: of_people.map(|it| it.id).collect(),
-        });
+        let left = Left::new(totals, &root.snapshots, self.inner.bucket.world().now());
+        self.inner.state.borrow_mut().round.left = Some(left);
     }
 
     /// The current root and ledger, if this handle has proved ownership and may delete.

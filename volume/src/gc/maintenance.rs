@@ -140,7 +140,7 @@ impl<W: World> Volume<W> {
     /// Whether the next pass may need tens of megabytes, because it copies data or rewrites a large part of the map.
     pub fn has_heavy_maintenance(&self, tidy: &MaintenanceConfig) -> bool {
         let state = self.inner.state.borrow();
-        tidy.is_wasteful(&state.map.ledger.totals())
+        self.is_wasteful(tidy)
             || state.stored.root.volumes.len() > tidy.chain_max
             || self.entries_to_compact(tidy.patience()) > LIGHT_ENTRIES_MAX
     }
@@ -179,6 +179,17 @@ impl<W: World> Volume<W> {
     /// Makes the next round reread all pins, because forks may have been deleted or flattened.
     pub fn forget_pins(&self) {
         self.inner.pins.forget();
+        self.inner.state.borrow_mut().round.retained = None;
+    }
+
+    /// Whether the waste that repacking could free justifies a pass.
+    pub(crate) fn is_wasteful(&self, tidy: &MaintenanceConfig) -> bool {
+        let (state, now) = (self.inner.state.borrow(), self.inner.bucket.world().now());
+        let retained = state.round.retained.as_ref();
+        let retained = retained.and_then(|it| it.still(&state.stored.root, now));
+        let totals = state.map.ledger.totals();
+        let waste_bytes = totals.waste_bytes().saturating_sub(retained.unwrap_or(0));
+        tidy.is_waste(waste_bytes, &totals)
     }
 
     fn is_worth_a_round(&self, tidy: &MaintenanceConfig) -> bool {

@@ -22,18 +22,20 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use world::World;
 
+use super::collect::Left;
 use super::ledger::{Entry, Ledger, ObjectId};
 use super::ledger_store::tables;
 use super::maintenance::MaintenanceConfig;
+use super::retained;
 use crate::format::container::Kind;
 use crate::format::extent::{Extent, FRAME_PAGES_MAX, ObjectName};
-use crate::format::root::TailSegment;
+use crate::format::root::{Snapshot, TailSegment};
 use crate::map::compact::{Cursor, MergeInput, READ_AHEAD_BYTES};
 use crate::map::merge::{Step, decide};
 use crate::map::runs::Run;
 use crate::map::writer::Zeros;
 use crate::store::reader::{FramePart, Reader};
-use crate::{FrameContent, Hold, PlainFrame, Volume, VolumeError};
+use crate::{FrameContent, Hold, PlainFrame, Volume, VolumeError, is_of_fork};
 
 /// Segments with a higher live percentage are never repacked.
 const LIVE_PERCENT_MAX: u64 = 90;
@@ -78,6 +80,8 @@ pub(crate) struct Moved {
 struct Victims {
     segments: Vec<Entry>,
     parts: BTreeSet<ObjectId>,
+    /// The waste in segments that stay in place for snapshots.
+    retained_bytes: u64,
     /// Enough waste remains for another pass.
     goes_on: bool,
 }
@@ -88,22 +92,29 @@ impl<W: World> Volume<W> {
         let Ok(_turn) = self.inner.compacting.try_acquire() else {
             return Ok(Repacked::default());
         };
-        let (reader, ledger, runs) = {
+        let (reader, ledger, runs, snapshots) = {
             let state = self.inner.state.borrow();
             // The ledger must reflect all edits to the runs.
             let ready = state.hold == Hold::Held && state.is_proved && state.edits.is_empty();
-            if !ready || !tidy.is_wasteful(&state.map.ledger.totals()) {
+            if !ready || !self.is_wasteful(tidy) {
                 return Ok(Repacked::default());
             }
             let map = &state.map;
             let (ledger, runs) = (Rc::clone(&map.ledger), map.runs.clone());
-            (self.reader(&state), ledger, runs)
+            // The snapshot that a fork is made from lasts only until its pin is in place.
+            let snapshots = state.stored.root.snapshots.iter();
+            let snapshots = Vec::from_iter(snapshots.filter(|it| !is_of_fork(&it.name)).cloned());
+            (self.reader(&state), ledger, runs, snapshots)
         };
         // A publish may be merging some of the runs.
         let Some(_taken) = self.inner.aside.take(&runs) else {
             return Ok(Repacked::default());
         };
-        let victims = choose(&reader, &ledger, tidy, self.inner.held_until.get()).await?;
+        let held_until = self.inner.held_until.get();
+        let victims = Box::pin(choose(&reader, &ledger, tidy, held_until, &snapshots)).await?;
+        let now = self.inner.bucket.world().now();
+        self.inner.state.borrow_mut().round.retained =
+            Some(Left::new(victims.retained_bytes, &snapshots, now));
         if runs.is_empty() || victims.segments.is_empty() && victims.parts.is_empty() {
             return Ok(Repacked::default());
         }
@@ -184,6 +195,7 @@ async fn choose<W: World>(
     ledger: &Ledger,
     tidy: &MaintenanceConfig,
     held_until: Option<u64>,
+    snapshots: &[Snapshot],
 ) -> Result<Victims, VolumeError> {
     let mut victims = Victims::default();
     let mut add = |live: &[Entry]| {
@@ -206,6 +218,13 @@ async fn choose<W: World>(
     victims
         .segments
         .retain(|it| held_until.is_none_or(|cut| it.birth > cut));
+    let retained = retained::among(reader, snapshots, &victims.segments).await?;
+    let retained = victims
+        .segments
+        .extract_if(.., |it| retained.contains(&it.id));
+    victims.retained_bytes = retained
+        .map(|it| it.bytes.saturating_sub(it.live_bytes()))
+        .sum();
     let share =
         |it: &Entry| u128::from(it.live) * u128::from(u32::MAX) / u128::from(it.whole.max(1));
     victims
@@ -214,7 +233,8 @@ async fn choose<W: World>(
     // Aim for half the waste threshold, to keep passes infrequent.
     let totals = ledger.totals();
     let left = tidy.waste_bytes.max(totals.live_bytes / tidy.waste_share) / 2;
-    let goal = totals.waste_bytes().saturating_sub(left);
+    let waste_bytes = totals.waste_bytes().saturating_sub(victims.retained_bytes);
+    let goal = waste_bytes.saturating_sub(left);
     let moved_max = totals.live_bytes / MOVED_SHARE;
     let (mut pages, mut moved, mut freed) = (0, 0, 0);
     let enough = victims.segments.iter().position(|it| {
@@ -226,7 +246,7 @@ async fn choose<W: World>(
     // Include the segment that crosses the limit: a segment is far smaller than a pass.
     let len = enough.map_or(victims.segments.len(), |last| last + 1);
     victims.segments.truncate(len);
-    let left = totals.waste_bytes().saturating_sub(freed);
+    let left = waste_bytes.saturating_sub(freed);
     victims.goes_on = enough.is_some() && tidy.is_waste(left, &totals);
     Ok(victims)
 }

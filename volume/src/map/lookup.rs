@@ -148,16 +148,22 @@ async fn resolve<W: World>(
     Ok(())
 }
 
-/// The leaves that overlap any hole, per run, newest first.
-pub(crate) async fn leaves<W: World>(
+fn span(ranges: &[PageRange]) -> Option<PageRange> {
+    Some(PageRange::new(
+        ranges.first()?.start.0,
+        ranges.last()?.end.0,
+    ))
+}
+
+/// The rows of the leaves that overlap any hole, each with the index of its run, newest first.
+pub(super) async fn rows<W: World>(
     reader: &Reader<W>,
     runs: &[Rc<Run>],
     holes: &[PageRange],
-) -> Result<Vec<Leaves>, VolumeError> {
+) -> Result<Vec<(usize, LeafRow)>, VolumeError> {
     let nodes = reader.bucket.nodes();
-    let around = match (holes.first(), holes.last()) {
-        (Some(first), Some(last)) => PageRange::new(first.start.0, last.end.0),
-        _ => return Ok(Vec::new()),
+    let Some(around) = span(holes) else {
+        return Ok(Vec::new());
     };
     let meets = |pages: PageRange| {
         let at = holes.partition_point(|hole| hole.end <= pages.start);
@@ -177,10 +183,21 @@ pub(crate) async fn leaves<W: World>(
         .buffered(READS_MAX)
         .try_collect()
         .await?;
-    let rows = rows
-        .into_iter()
-        .flatten()
-        .filter(|(_, row)| meets(row.pages));
+    let rows = rows.into_iter().flatten();
+    Ok(rows.filter(|(_, row)| meets(row.pages)).collect())
+}
+
+/// The leaves that overlap any hole, per run, newest first.
+pub(crate) async fn leaves<W: World>(
+    reader: &Reader<W>,
+    runs: &[Rc<Run>],
+    holes: &[PageRange],
+) -> Result<Vec<Leaves>, VolumeError> {
+    let nodes = reader.bucket.nodes();
+    let Some(around) = span(holes) else {
+        return Ok(Vec::new());
+    };
+    let rows = rows(reader, runs, holes).await?.into_iter();
     let read = rows.map(|(number, row)| async move {
         let leaf = nodes.leaf_about(reader, &row, around).await?;
         Ok::<_, VolumeError>((number, row, leaf))

@@ -10,19 +10,18 @@ use crate::format::root::State;
 use crate::map::lookup::READS_MAX;
 use crate::{Bucket, FoundName, VolumeError, VolumeName};
 
-/// Maximum volumes listed by [`Bucket::names`], which is for interactive use.
-const NAMES_MAX: usize = 100_000;
 const NAMES_PAGE_KEYS: usize = 1000;
 
 impl<W: World> Bucket<W> {
     /// Sorted names of all volumes that are not purged. Costs at most one LIST per volume, plus a GET for each that has
     /// only a root. For interactive use, never for steady-state operation.
     pub async fn names(&self) -> Result<Vec<String>, VolumeError> {
-        let checks =
-            futures_util::stream::iter(self.names_after("", NAMES_MAX).await?).map(async |found| {
+        let checks = futures_util::stream::iter(self.names_after("", usize::MAX).await?).map(
+            async |found| {
                 let is_purged = found.is_bare && self.is_deleted(&found.name).await;
                 (!is_purged).then(|| found.name.to_string())
-            });
+            },
+        );
         let mut names: Vec<String> = checks
             .buffered(READS_MAX)
             .filter_map(std::future::ready)

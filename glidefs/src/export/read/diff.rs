@@ -132,6 +132,11 @@ async fn compare<W: World>(
             (start + 1).next_multiple_of(WINDOW_PAGES).min(pages.end.0),
         );
         Box::pin(async move {
+            if let Some(base) = base
+                && base.shares_map(target, window).await?
+            {
+                return Ok((window, Vec::new(), Vec::new()));
+            }
             let (old, new) =
                 futures_util::future::try_join(lookup(base, window), lookup(Some(target), window))
                     .await?;
