@@ -4,6 +4,16 @@
 . "$(dirname "$0")/faults.sh"
 
 start_cluster 3
+step 'another node has purged the memory volume that an interrupted checkpoint left open'
+blixard vm create web --image base --memory 128
+node=$(home web)
+other=$(others "$node" | head -n 1)
+glidefs_of "$node" export create web.memory 1
+glidefs_of "$other" export promote web.memory --force --expected-epoch 1
+glidefs_of "$other" export delete web.memory --purge
+blixard vm snapshot create web v1 --with-memory
+blixard vm delete web --purge
+
 blixard vm create db --image base --memory 192
 eventually guest db 'head -c 16000000 /dev/urandom >/run/data; md5sum /run/data >/run/sum'
 blixard vm snapshot create db v1 --with-memory

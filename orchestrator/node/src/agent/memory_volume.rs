@@ -71,7 +71,14 @@ impl<'a, D: Storage> MemoryVolume<'a, D> {
             limits: None,
         };
         self.disks.make(&spec).await?;
-        self.open(cluster, generation).await?;
+        if let Err(error) = self.open(cluster, generation).await {
+            // An idle export that another node has deleted seems to exist until it is opened again.
+            if self.disks.find(&self.name).await?.is_some() {
+                return Err(error.into());
+            }
+            self.disks.make(&spec).await?;
+            self.open(cluster, generation).await?;
+        }
         self.disks.fit(&spec).await?;
         if let Paging::Mapped(base) = paging {
             let mut images = self.images().await?;
