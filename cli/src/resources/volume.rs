@@ -234,17 +234,17 @@ async fn update(context: &Context, name: &Name, request: VolumePatch, wait: Wait
             json!(request),
         )
         .await?;
-    if let Some(before) = before.filter(|it| it.node.is_some() && !wait.no_wait) {
-        let now = vm::look(context, &before.name, None).await?;
-        if (now.wanted, now.generation) != (before.wanted, before.generation) {
-            wait::until(
-                context,
-                &before.name,
-                Goal::Restarted(before.generation),
-                wait,
-            )
-            .await?;
-        }
+    let Some(before) = before.filter(|_| !wait.no_wait) else {
+        return Ok(());
+    };
+    let now = vm::look(context, &before.name, None).await?;
+    let has_changed = (now.wanted, now.generation) != (before.wanted, before.generation);
+    // Another request may have started or moved the VM since it was read, so the reboot begins from a newer generation.
+    let is_shutting_down =
+        now.wanted == blixard_api::resources::Wanted::Stopped && now.node.is_some();
+    if has_changed && (is_shutting_down || before.node.is_some()) {
+        let old = if is_shutting_down { &now } else { &*before };
+        wait::until(context, &old.name, Goal::Restarted(old.generation), wait).await?;
     }
     Ok(())
 }
