@@ -11,6 +11,8 @@ NAMES='
     def server: node.initContainers[-1];
     def config: object("ConfigMap").data["glidefs.toml"];
     def volume($name): first(node.volumes[] | select(.name == $name)) // null;
+    def variable($name): first(.env[] | select(.name == $name)) // null;
+    def mount($path): first(.volumeMounts[] | select(.mountPath == $path and .subPath == null)).name // null;
     def resizer: first(controller.containers[] | select(.name == "resizer"));
     def endpoint: object("ServiceMonitor").spec.endpoints[0];'
 
@@ -45,6 +47,14 @@ expect_defaults() {
     expect 'object("DaemonSet").spec.updateStrategy == {type: "RollingUpdate"} and object("Deployment").spec.strategy.type == "RollingUpdate"'
     expect 'node.affinity == {} and controller.affinity == {}'
     expect '[object("Service", "ServiceMonitor"), volume("host", "store-ca")] == [null, null, null, null] and (config | contains("ca_bundle") | not)'
+    # Kubernetes updates a mounted Secret, but neither a variable nor a mount with a subPath.
+    expect 'config | contains("\nservers.api.token_file = \"/run/secrets/glidefs/token\"\n") and (contains("API_TOKEN") | not)'
+    expect 'server | variable("GLIDEFS_API_TOKEN") == null and mount("/run/secrets/glidefs") == "api"'
+    expect 'all(node, controller | .containers[0]; variable("GLIDEFS_API_TOKEN_FILE").value == "/run/secrets/glidefs/token" and mount("/run/secrets/glidefs") == "api")'
+    expect 'volume("api").secret.items == null and controller.volumes[0].secret.items == [{key: "ca.crt", path: "ca.crt"}, {key: "token", path: "token"}]'
+    # The driver of 0.4.0 reads only the variable.
+    expect 'all(node, controller | .containers[0]; variable("GLIDEFS_API_TOKEN").valueFrom.secretKeyRef == {name: "glidefs-api", key: "token"})'
+    expect 'volume("store-keys") == null and (config | contains("access_key") | not)'
 }
 
 render
@@ -52,7 +62,7 @@ expect_defaults
 expect 'all(server, node.containers[], controller.containers[]; .resources.requests.memory)'
 
 # `helm upgrade --reuse-values` from 0.4.0 has none of the newer values.
-render --set node=null,serviceMonitor=null,storage.ca=null \
+render --set node=null,serviceMonitor=null,storage.ca=null,storage.reloadKeys=null \
     --set "$(printf 'controller.%s=null,' tolerations affinity priorityClassName updateStrategy pluginResources sidecarResources)"
 expect_defaults
 
@@ -90,16 +100,29 @@ render --set storage.ca.secret=roots
 expect 'volume("store-ca").secret == {secretName: "roots", items: [{key: "ca.crt", path: "ca.crt"}]}'
 refuses 'only one' --set storage.ca.secret=a,storage.ca.configMap=b
 
+render --set storage.secret=s3
+expect_defaults
+expect 'server.envFrom == [{secretRef: {name: "s3"}}]'
+render --set storage.secret=s3,storage.reloadKeys=true,storage.encrypted=true
+expect 'volume("store-keys").secret == {secretName: "s3", defaultMode: 256} and (server | mount("/run/secrets/store-keys")) == "store-keys"'
+expect 'config | contains("\naws.access_key_id_file = \"/run/secrets/store-keys/AWS_ACCESS_KEY_ID\"\n")'
+expect 'config | contains("\naws.secret_access_key_file = \"/run/secrets/store-keys/AWS_SECRET_ACCESS_KEY\"\n")'
+expect 'all(node.containers[].volumeMounts[]; .name != "store-keys")'
+# A password file would lose a trailing newline that the variable has, and then no longer open the keyring.
+expect 'server.envFrom == [{secretRef: {name: "s3"}}] and (config | contains("{GLIDEFS_PASSWORD}"))'
+refuses 'needs storage.secret' --set storage.reloadKeys=true
+
 render --set node.modprobeImage=busybox:1
 expect 'node.initContainers[0] | .image == "busybox:1" and .securityContext.privileged and (.command[2] | contains("modprobe nbd"))'
 expect 'volume("host").hostPath.path == "/" and all(server, node.containers[] | .volumeMounts[]; .name != "host")'
 
-render --set serviceMonitor.enabled=true
+render --set serviceMonitor.enabled=true,serviceMonitor.tokenKey=null
 expect 'endpoint | .interval == null and .tlsConfig.serverName == "glidefs" and .authorization.credentials == {name: "glidefs-api", key: "token"}'
 expect 'object("Service").spec.selector == object("DaemonSet").spec.template.metadata.labels'
 expect 'object("ServiceMonitor").spec.selector.matchLabels == object("Service").metadata.labels'
 render --set serviceMonitor.enabled=true,serviceMonitor.labels.release=kps,serviceMonitor.interval=15s,serviceMonitor.serverName=own \
-    --set api.secret=mine,api.port=9000
+    --set api.secret=mine,api.port=9000,serviceMonitor.tokenKey=metrics-token
+expect 'endpoint.authorization.credentials == {name: "mine", key: "metrics-token"}'
 expect 'object("ServiceMonitor").metadata.labels == {release: "kps"} and object("Service").spec.ports == [{name: endpoint.port, port: 9000}]'
 expect 'endpoint | .interval == "15s" and .tlsConfig == {serverName: "own", ca: {secret: {name: "mine", key: "ca.crt"}}}'
 

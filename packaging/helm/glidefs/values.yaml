@@ -12,6 +12,9 @@ storage:
   # A Secret whose keys become the server's environment: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
   # Leave it empty to use the node's role, or a role from serviceAccountAnnotations.
   secret: ""
+  # Reads those two keys from the mounted Secret, so that replacing them needs no restart. The Secret must have both.
+  # With a session token, add this to extraConfig: aws.session_token_file = "/run/secrets/store-keys/AWS_SESSION_TOKEN"
+  reloadKeys: false
   # Encrypts all data with the key GLIDEFS_PASSWORD of that Secret. Set it before the first volume exists.
   encrypted: false
   # For an S3 endpoint with a private CA: the name of a ConfigMap or of a Secret, and its key with the PEM certificates.
@@ -72,6 +75,8 @@ serviceMonitor:
   interval: ""
   # A DNS name in the API's certificate. Change it only together with api.secret.
   serverName: glidefs
+  # The key of the API's Secret that Prometheus sends. It must hold exactly one of the lines of the key token.
+  tokenKey: token
 
 storageClasses:
   # fsync waits for the store, so flushed writes survive the loss of a node.

@@ -26,13 +26,17 @@ aws.allow_http = {{ hasPrefix "http://" . }}
 {{- with .Values.storage.region }}
 aws.region = {{ include "glidefs.text" . }}
 {{- end }}
+{{- if .Values.storage.reloadKeys }}
+aws.access_key_id_file = "/run/secrets/store-keys/AWS_ACCESS_KEY_ID"
+aws.secret_access_key_file = "/run/secrets/store-keys/AWS_SECRET_ACCESS_KEY"
+{{- end }}
 {{- if include "glidefs.storeCa" . }}
 aws.ca_bundle = "/run/secrets/store/ca.crt"
 {{- end }}
 servers.nbd.unix_socket = "/run/glidefs/nbd.sock"
 servers.api.address = {{ include "glidefs.text" (printf "%s:%d" .Values.api.listen (int .Values.api.port)) }}
 servers.api.advertised_host = "${GLIDEFS_NODE_ID}"
-servers.api.token = "${GLIDEFS_API_TOKEN}"
+servers.api.token_file = "/run/secrets/glidefs/token"
 servers.api.tls.certificate_file = "/run/secrets/glidefs/tls.crt"
 servers.api.tls.key_file = "/run/secrets/glidefs/tls.key"
 {{ .Values.extraConfig }}
@@ -59,15 +63,21 @@ imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 {{- end }}
 
-{{/* The settings of a container that runs or calls the node's server. */}}
+{{/* The settings of a container that runs or calls the node's server. `env` comes last, so that glidefs.plugin can extend it. */}}
 {{- define "glidefs.container" -}}
 image: {{ required "set image to the one that scripts/package built" .Values.image | quote }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
 env:
   - {name: GLIDEFS_NODE_ID, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
   - {name: GLIDEFS_API, value: "https://127.0.0.1:{{ int .Values.api.port }}"}
-  - {name: GLIDEFS_API_TOKEN, valueFrom: {secretKeyRef: {name: {{ include "glidefs.apiSecret" . }}, key: token}}}
   - {name: GLIDEFS_API_CA_FILE, value: /run/secrets/glidefs/ca.crt}
+{{- end }}
+
+{{/* The settings of a container that runs the CSI driver. It prefers the token file, but the image of 0.4.0 reads only the variable. */}}
+{{- define "glidefs.plugin" -}}
+{{ include "glidefs.container" . }}
+  - {name: GLIDEFS_API_TOKEN_FILE, value: /run/secrets/glidefs/token}
+  - {name: GLIDEFS_API_TOKEN, valueFrom: {secretKeyRef: {name: {{ include "glidefs.apiSecret" . }}, key: token}}}
 {{- end }}
 
 {{- define "glidefs.hasSnapshots" -}}

@@ -34,7 +34,7 @@ spec:
       securityContext: {runAsUser: 65534, runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: plugin
-          {{- include "glidefs.container" . | nindent 10 }}
+          {{- include "glidefs.plugin" . | nindent 10 }}
           command: [glidefs-csi, --services=controller, --endpoint=/csi/csi.sock]
           # Both probe the node's server. When the plugin restarts, its sidecars exit, and their leases go to another replica.
           startupProbe: {tcpSocket: {port: {{ int .Values.api.port }}}, periodSeconds: 2, failureThreshold: 1800}
@@ -72,5 +72,5 @@ spec:
         {{- end }}
         {{- end }}
       volumes:
-        - {name: api, secret: {secretName: {{ include "glidefs.apiSecret" . }}, items: [{key: ca.crt, path: ca.crt}]}}
+        - {name: api, secret: {secretName: {{ include "glidefs.apiSecret" . }}, items: [{key: ca.crt, path: ca.crt}, {key: token, path: token}]}}
         - {name: socket, emptyDir: {}}

@@ -23,7 +23,7 @@ spec:
       {{- with $monitor.interval }}
       interval: {{ quote . }}
       {{- end }}
-      authorization: {credentials: {name: {{ include "glidefs.apiSecret" . }}, key: token}}
+      authorization: {credentials: {name: {{ include "glidefs.apiSecret" . }}, key: {{ $monitor.tokenKey | default "token" | quote }}}}
       tlsConfig:
         ca: {secret: {name: {{ include "glidefs.apiSecret" . }}, key: ca.crt}}
         serverName: {{ $monitor.serverName | default "glidefs" | quote }}

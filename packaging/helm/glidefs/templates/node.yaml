@@ -48,6 +48,7 @@ spec:
         # which needs the server, and Kubernetes starts no new pod until it has.
         - name: server
           restartPolicy: Always
+          # The CLI finds the token file through the configuration. GLIDEFS_API_TOKEN would override it, and go stale.
           {{- include "glidefs.container" . | nindent 10 }}
           command: [glidefs, run, --config, /etc/glidefs/glidefs.toml]
           {{- with .Values.storage.secret }}
@@ -69,12 +70,15 @@ spec:
             - {name: cache, mountPath: /var/lib/glidefs}
             - {name: nbd, mountPath: /run/glidefs}
             - {name: tmp, mountPath: /tmp}
+            {{- if .Values.storage.reloadKeys }}
+            - {name: store-keys, mountPath: /run/secrets/store-keys, readOnly: true}
+            {{- end }}
             {{- if include "glidefs.storeCa" . }}
             - {name: store-ca, mountPath: /run/secrets/store, readOnly: true}
             {{- end }}
       containers:
         - name: plugin
-          {{- include "glidefs.container" . | nindent 10 }}
+          {{- include "glidefs.plugin" . | nindent 10 }}
           command:
             - glidefs-csi
             - --services=node
@@ -100,6 +104,9 @@ spec:
         - {name: records, hostPath: {path: /run/glidefs-csi, type: DirectoryOrCreate}}
         - {name: dev, hostPath: {path: /dev, type: Directory}}
         - {name: kubelet, hostPath: {path: {{ quote .Values.kubeletDir }}, type: Directory}}
+        {{- if .Values.storage.reloadKeys }}
+        - {name: store-keys, secret: {secretName: {{ required "storage.reloadKeys needs storage.secret" .Values.storage.secret | quote }}, defaultMode: 256}}
+        {{- end }}
         {{- with include "glidefs.storeCa" . }}
         - {name: store-ca, {{ . }}}
         {{- end }}
