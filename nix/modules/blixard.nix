@@ -15,21 +15,44 @@ let
       || settings.glidefs.api == "http://${standalone.settings.servers.api.address}");
   usesGeneratedToken = usesStandalone && cfg.credentials.glidefsToken == null;
 
-  # blixardd has no `_file` keys for these secrets, so they go into a private copy of the configuration in /run.
-  appendFile = file: key: ''
-    ${pkgs.jq}/bin/jq -Rsr '"${key} = " + (rtrimstr("\n") | tojson)' "${file}" >>"$config"
-  '';
-  appendSecret = name: key: lib.optionalString (cfg.credentials.${name} != null) (appendFile "$CREDENTIALS_DIRECTORY/${name}" key);
   configFile = pkgs.writeText "blixard.toml" (toTOML settings);
+
+  # blixardd has no `_file` keys for these secrets, so they go into a private copy of the configuration in /run, which it
+  # rereads. `fileOf` maps the name of a credential to a shell word. A failure leaves the previous copy in place.
+  writePrivateConfig = fileOf:
+    let
+      appendSecret = name: key: filter:
+        lib.optionalString (cfg.credentials.${name} != null) "append ${key} ${lib.escapeShellArg filter} ${fileOf name}";
+      wholeFile = ''rtrimstr("\n")'';
+      # The server accepts every line of a token file, and clients send the first.
+      firstToken = ''ltrimstr("\ufeff") | [split("\n")[] | sub("^\\s+"; "") | sub("\\s+$"; "") | select(. != "")][0] // ""'';
+    in
+    ''
+      set -euo pipefail
+      config="$RUNTIME_DIRECTORY/blixard.toml"
+      partial=$(mktemp "$config.XXXXXX")
+      trap 'rm -f "$partial"' EXIT
+      # append KEY FILTER FILE
+      append() { cat "$3" | ${pkgs.jq}/bin/jq -Rsr --arg key "$1" "\$key + \" = \" + ($2 | tojson)" >>"$partial"; }
+      has_token() { grep -qs '^glidefs\.token = "[^"]' "$1"; }
+
+      cat ${configFile} >"$partial"
+      ${appendSecret "glidefsToken" "glidefs.token" firstToken}
+      ${lib.optionalString usesGeneratedToken "[ ! -e ${generatedToken} ] || append glidefs.token ${lib.escapeShellArg firstToken} ${generatedToken}"}
+      ${appendSecret "lambdaAccessKey" "functions.lambda_access_key" wholeFile}
+      ${appendSecret "natsUrl" "functions.nats_url" wholeFile}
+      ${appendSecret "otlpAuthorization" "logs.otlp_headers.authorization" wholeFile}
+      if has_token "$config" && ! has_token "$partial"; then
+        echo "The GlideFS token file is missing or blank, so blixardd keeps its previous credentials" >&2
+        exit 1
+      fi
+      mv "$partial" "$config"
+    '';
+  # systemd copies credentials only when the unit starts, so a reload reads their sources.
+  reload = pkgs.writeShellScript "blixardd-reload" (writePrivateConfig (name: lib.escapeShellArg cfg.credentials.${name}));
   start = pkgs.writeShellScript "blixardd-start" ''
-    set -eu
-    config="$RUNTIME_DIRECTORY/blixard.toml"
-    install -m 600 ${configFile} "$config"
-    ${appendSecret "glidefsToken" "glidefs.token"}
-    ${lib.optionalString usesGeneratedToken "[ ! -e ${generatedToken} ] || ${appendFile generatedToken "glidefs.token"}"}
-    ${appendSecret "lambdaAccessKey" "functions.lambda_access_key"}
-    ${appendSecret "natsUrl" "functions.nats_url"}
-    ${appendSecret "otlpAuthorization" "logs.otlp_headers.authorization"}
+    rm -f "$RUNTIME_DIRECTORY/blixard.toml"
+    ${writePrivateConfig (name: ''"$CREDENTIALS_DIRECTORY/${name}"'')}
     exec ${cfg.package}/bin/blixardd -c "$config" ${
       lib.optionalString (cfg.credentials.invitation != null) ''--join "$CREDENTIALS_DIRECTORY/invitation"''
     }
@@ -230,6 +253,7 @@ in
       unitConfig.RequiresMountsFor = [ (builtins.toJSON settings.data_dir) ];
       serviceConfig = {
         ExecStart = start;
+        ExecReload = reload;
         ExecStartPost = hostShutdown "undo";
         ExecStop = hostShutdown "drain";
         ExecStopPost = hostShutdown "publish";

@@ -3,7 +3,8 @@
 let
   inherit (lib) types;
   inherit (import ./settings.nix lib)
-    firewallInterface generatedToken loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault;
+    firewallInterface generatedToken loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault
+    withoutNulls;
   cfg = config.services.glidefs;
   inherit (cfg.settings.servers) api nbd;
   usesCeph = cfg.settings.ceph.pool != null || lib.hasPrefix "rados://" cfg.settings.storage.url;
@@ -58,7 +59,37 @@ let
     ${builtins.readFile ../../packaging/create-token.sh}
   ''}";
 
+  # systemd copies credentials only when the unit starts, and its copies are read-only. The server therefore reads copies
+  # of those, which a reload replaces. They are not in /run/glidefs, which NBD clients may have mounted.
+  sources = withoutNulls cfg.credentials;
+  hasCredentials = sources != { };
+  copies = "/run/glidefs-credentials";
+  # Runs outside the unit's sandbox, which may hide the sources. Reads all of them before it replaces a copy.
+  refreshCopies = lib.optional hasCredentials "+${pkgs.writeShellScript "glidefs-refresh-credentials" ''
+    set -eu
+    declare -A sources=(${toString (lib.mapAttrsToList (name: file: "[${name}]=${lib.escapeShellArg file}") sources)})
+    trap 'rm -f ${copies}/*.partial' EXIT
+    for name in "''${!sources[@]}"; do
+      if [[ ! -e ${copies}/$name ]]; then
+        echo "The server started without a replaceable copy of $name; restart it once before you rotate that credential" >&2
+        unset "sources[$name]"
+        continue
+      fi
+      install -m 600 "''${sources[$name]}" "${copies}/$name.partial"
+      if [[ ! -s ${copies}/$name.partial ]]; then
+        echo "''${sources[$name]} is empty, so the server keeps its previous credentials" >&2
+        exit 1
+      fi
+    done
+    for name in "''${!sources[@]}"; do mv "${copies}/$name.partial" "${copies}/$name"; done
+  ''}";
+
   start = pkgs.writeShellScript "glidefs-start" ''
+    set -eu
+    ${lib.optionalString hasCredentials ''
+      for file in "$CREDENTIALS_DIRECTORY"/*; do install -D -m 600 -t ${copies} "$file"; done
+      export CREDENTIALS_DIRECTORY=${copies}
+    ''}
     config=/etc/glidefs/glidefs.toml
     ${lib.optionalString mayGenerateToken "[[ -e ${dirOf generatedToken}/api-open && ! -e ${generatedToken} ]] || config=/etc/glidefs/protected.toml"}
     exec /etc/glidefs/glidefs run -c "$config"
@@ -68,17 +99,24 @@ let
     ++ lib.optional (lib.hasPrefix "file://" cfg.settings.storage.url) (lib.removePrefix "file://" cfg.settings.storage.url);
   socketDirectories = lib.optional (nbd.unix_socket != null) (dirOf nbd.unix_socket);
 
+  apiArguments = lib.escapeShellArgs (
+    [ "--api" (if cfg.reload.apiUrl == null then "http://${api.address}" else cfg.reload.apiUrl) ]
+    ++ lib.optionals (cfg.reload.caFile != null) [ "--ca-file" cfg.reload.caFile ]
+  );
   upgrade = pkgs.writeShellScript "glidefs-upgrade" ''
     set -eu
-    token=${if hasOwnToken then ''"$CREDENTIALS_DIRECTORY/apiToken"'' else generatedToken}
+    token=${if hasOwnToken then "${copies}/apiToken" else generatedToken}
+    ${lib.optionalString hasOwnToken ''[[ -e $token ]] || token="$CREDENTIALS_DIRECTORY/apiToken"''}
     if [[ -e $token ]]; then
       GLIDEFS_API_TOKEN="$(<"$token")"
       export GLIDEFS_API_TOKEN
+      # The server needs up to 5 s to accept a new token. After this wait, the upgrade reports the error.
+      for _ in {1..7}; do
+        ${cfg.package}/bin/glidefs export list ${apiArguments} &>/dev/null && break
+        sleep 1
+      done
     fi
-    exec ${cfg.package}/bin/glidefs upgrade ${lib.escapeShellArgs (
-      [ "--api" (if cfg.reload.apiUrl == null then "http://${api.address}" else cfg.reload.apiUrl) ]
-      ++ lib.optionals (cfg.reload.caFile != null) [ "--ca-file" cfg.reload.caFile ]
-    )}
+    exec ${cfg.package}/bin/glidefs upgrade ${apiArguments}
   '';
 in
 {
@@ -89,7 +127,7 @@ in
     environmentFile = nullable runtimePath "File with environment variables, such as `AWS_SECRET_ACCESS_KEY`.";
     credentials = {
       encryptionPassword = nullable runtimePath "File with the encryption password. Set it before the first start.";
-      apiToken = nullable runtimePath "File with the bearer token of the HTTP API.";
+      apiToken = nullable runtimePath "File with the bearer tokens of the HTTP API, one per line.";
     };
     generateApiToken = nullable types.bool ''
       Without `credentials.apiToken`, whether the API requires a random token, kept in ${generatedToken}.
@@ -237,7 +275,8 @@ in
           ++ prepareToken;
         ExecStart = start;
         SyslogIdentifier = "glidefs";
-        ExecReload = prepareToken ++ [ upgrade ];
+        ExecReload = prepareToken ++ refreshCopies ++ [ upgrade ];
+        ExecStopPost = lib.optional hasCredentials "${pkgs.findutils}/bin/find ${copies} -type f -delete";
         LoadCredential = loadCredentials cfg.credentials;
         EnvironmentFile = lib.optional (cfg.environmentFile != null) cfg.environmentFile;
         TimeoutStartSec = "5min";
@@ -249,7 +288,7 @@ in
         RestartPreventExitStatus = 2;
         UMask = "0077";
         ReadWritePaths = map (path: builtins.toJSON "-${path}") (directories ++ socketDirectories);
-        RuntimeDirectory = "glidefs";
+        RuntimeDirectory = [ "glidefs" ] ++ lib.optional hasCredentials (baseNameOf copies);
         RuntimeDirectoryPreserve = true;
         RuntimeDirectoryMode = "0711";
         LimitNOFILE = 524288;

@@ -48,7 +48,7 @@ let
 in
 builtins.mapAttrs summary (template "vm" // template "cluster" // {
   storage = host "glidefs" {
-    credentials = { apiToken = secret; encryptionPassword = secret; };
+    credentials = { apiToken = "${work}/apiToken"; encryptionPassword = "${work}/encryptionPassword"; };
     firewall = { openApi = true; openNbd = true; };
     settings = {
       cache = { dir = "${work}/cache"; disk_size_gb = 1; dirty_max_gb = 0.5; memory_size_gb = 1; shards = 1; };
@@ -78,7 +78,7 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
   };
 
   external = host "blixard" {
-    credentials = { glidefsToken = secret; lambdaAccessKey = secret; natsUrl = "${work}/nats-url"; };
+    credentials = { glidefsToken = "${work}/apiToken"; lambdaAccessKey = secret; natsUrl = "${work}/nats-url"; };
     firewall = { openCluster = true; openLambda = true; openSandboxes = true; };
     settings = {
       name = "external"; data_dir = "${work}/external"; listen = "127.0.0.1:7443"; address = "127.0.0.1:7443";
