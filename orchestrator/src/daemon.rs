@@ -12,7 +12,7 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use blixard_api::client::{Address, Client, Dial};
+use blixard_api::client::{Client, Dial};
 use blixard_api::config::{CacheConfig, Config, HostConfig};
 use blixard_api::model::{Name, Resources, is_plain_label};
 #[doc(hidden)]
@@ -304,6 +304,7 @@ async fn settle_in(
             () = Box::pin(node.run_trash()) => {}
             () = Box::pin(node.keep_rebuilding_functions()) => {}
             () = Box::pin(node.keep_pruning_closures()) => {}
+            () = Box::pin(node.keep_revoking_nix_keys()) => {}
             () = Box::pin(node.answer_restores()) => {}
             () = Box::pin(node.run_autoscaler()) => {}
             () = Box::pin(node.watch_certificates()) => {}
@@ -654,10 +655,9 @@ async fn disks(
         let own = ManagedGlideFs::start_with_cache(&folders.data, &config.glidefs, cache).await?;
         return Ok((own.glidefs.clone(), Some(own)));
     };
-    let address = api.trim_start_matches("http://").trim_end_matches('/');
     let named = GlideFs {
         api: Client {
-            address: Address::Tcp(address.to_owned()),
+            address: orchestrator_node::credentials::glidefs_address(api),
             token: config.glidefs.token.clone(),
         },
         socket: socket.clone(),

@@ -204,7 +204,7 @@ const ORCHESTRATOR: &Layers = &[
 
 const NODE: &Layers = &[
     ("credentials", &[]),
-    ("storage", &[]),
+    ("storage", &["credentials"]),
     ("volume_locks", &["guest"]),
     ("ceph", &["storage"]),
     ("guest", &["storage"]),
@@ -216,6 +216,7 @@ const NODE: &Layers = &[
     (
         "agent",
         &[
+            "credentials",
             "guest",
             "operations",
             "snapshots",

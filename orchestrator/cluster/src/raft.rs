@@ -264,6 +264,11 @@ impl Cluster {
         }
     }
 
+    /// The revision given to [`Self::unless_changed_since`].
+    pub fn read_at(&self) -> Option<u64> {
+        self.read_at
+    }
+
     async fn replicate(&self, id: Option<String>, mut command: Change) -> Result<Done, AskError> {
         let schema = self.replica.look(|state| state.schema);
         if let Some(revision) = self.read_at.filter(|_| schema >= 13) {

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use blixard_api::client::{Address, Client};
 use blixard_api::config::{Config, HostConfig};
 use blixard_api::function::SecretValue;
 use tokio::sync::watch;
@@ -67,12 +68,31 @@ pub(crate) fn otlp_headers(
     headers.unwrap_or_else(|| first.otlp_headers.clone())
 }
 
-/// Says which credentials in the file are not in use.
-pub fn stale(running: &Config) -> Option<String> {
-    let is_changed =
-        newest(|config, _| Some(config.glidefs.token != running.glidefs.token)).unwrap_or(false);
-    let error = LATEST.borrow().error.clone();
-    error.or(is_changed.then(|| "`glidefs.token` has changed; restart blixardd before the server stops accepting the old one".to_owned()))
+/// The client with the current token, if it is for the external server that the file names.
+pub fn glidefs(first: &Client) -> Client {
+    let token = newest(|config, _| {
+        let named = glidefs_address(config.glidefs.api.as_ref()?);
+        (named.to_string() == first.address.to_string()).then(|| config.glidefs.token.clone())
+    });
+    let tokens = token.unwrap_or_else(|| first.token.clone());
+    Client {
+        address: first.address.clone(),
+        // A copy of the server's token file can have several lines.
+        token: tokens.and_then(|it| Some(it.lines().next()?.to_owned())),
+    }
+}
+
+pub fn glidefs_address(api: &str) -> Address {
+    Address::Tcp(
+        api.trim_start_matches("http://")
+            .trim_end_matches('/')
+            .to_owned(),
+    )
+}
+
+/// Says why the credentials in the file are not in use.
+pub fn stale() -> Option<String> {
+    LATEST.borrow().error.clone()
 }
 
 fn newest<T>(find: impl FnOnce(&Config, &HostConfig) -> Option<T>) -> Option<T> {

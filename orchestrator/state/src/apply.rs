@@ -120,6 +120,7 @@ impl State {
             }
             Change::Automation(change) => self.change_automation(change, at_ms)?,
             Change::TrustNixKey(key) => _ = self.nix_keys.insert(key.clone()),
+            Change::RevokeNixKeys { rotation } => self.revoke_nix_keys(*rotation)?,
             Change::NixPublished(path) => self.archive.record_closure(path),
             Change::Function(change) => {
                 self.check_aliased_quota(change)?;

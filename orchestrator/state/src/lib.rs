@@ -35,7 +35,7 @@ use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use blixard_api::network::{IngressSpec, ServiceSpec};
 use index::Index;
 pub use nodes::health::HealthChange;
-pub use nodes::keys::{KeyChange, RotationPhase};
+pub use nodes::keys::{KeyChange, RotationPhase, nix_key_rotation};
 pub use operations::{ForkedVolume, Operation, OperationChange, OperationKind};
 pub use resources::automation::AutomationChange;
 pub use resources::ceph::Assignment;

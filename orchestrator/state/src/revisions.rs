@@ -57,6 +57,10 @@ impl Change {
             Self::Function(
                 FunctionChange::Configure(spec) | FunctionChange::Publish { spec, .. },
             ) => (Kind::Function, &spec.name),
+            Self::Function(FunctionChange::Secret {
+                name,
+                value: Some(_),
+            }) => (Kind::Secret, name),
             Self::Ceph(CephChange::PutBucket { spec, .. }) => (Kind::Bucket, &spec.name),
             Self::Tenancy(TenancyChange::PutNamespace(it)) => (Kind::Namespace, &it.name),
             Self::Automation(AutomationChange::PutGit(it)) => (Kind::Gitops, &it.name),
@@ -82,6 +86,7 @@ impl Change {
             Self::Function(FunctionChange::Rollback { name } | FunctionChange::Delete { name }) => {
                 (Kind::Function, name)
             }
+            Self::Function(FunctionChange::Secret { name, .. }) => (Kind::Secret, name),
             Self::Ceph(CephChange::DeleteBucket(name)) => (Kind::Bucket, name),
             Self::Tenancy(TenancyChange::DeleteNamespace(name)) => (Kind::Namespace, name),
             Self::Automation(AutomationChange::Delete(kind, name)) => (*kind, name),
@@ -101,7 +106,31 @@ impl State {
         let Some(definition) = change.replaced() else {
             return Ok(());
         };
-        let is_unchanged = match definition {
+        self.is_unchanged(&definition, revision)
+            .then_some(())
+            .ok_or(ResourceError::Changed)
+    }
+
+    /// Changing a volume takes several commands, so the caller checks this under the volume's lock, or makes the change to its VM conditional.
+    pub fn check_volume_unchanged(
+        &self,
+        name: &Name,
+        revision: Option<u64>,
+    ) -> Result<(), ResourceError> {
+        let vm = self
+            .owner(name)
+            .map(|it| Definition::Resource(Kind::Vm, &it.spec.name));
+        let mut definitions = vm
+            .into_iter()
+            .chain([Definition::Resource(Kind::Volume, name)]);
+        let is_unchanged = revision
+            .filter(|_| self.schema >= 13)
+            .is_none_or(|revision| definitions.all(|it| self.is_unchanged(&it, revision)));
+        is_unchanged.then_some(()).ok_or(ResourceError::Changed)
+    }
+
+    fn is_unchanged(&self, definition: &Definition<'_>, revision: u64) -> bool {
+        match *definition {
             Definition::Resource(Kind::Vm, name) => self
                 .vms
                 .get(name)
@@ -111,8 +140,21 @@ impl State {
                 .written
                 .get(&definition.key())
                 .is_none_or(|it| *it <= revision),
+        }
+    }
+
+    /// Adds a volume to the catalog, changes its size there, or removes it.
+    pub(crate) fn set_volume(&mut self, name: &Name, size_gb: Option<f64>) {
+        let key = Definition::Resource(Kind::Volume, name).key();
+        let Some(size_gb) = size_gb else {
+            self.volumes.remove(name);
+            self.written.remove(&key);
+            return;
         };
-        is_unchanged.then_some(()).ok_or(ResourceError::Changed)
+        self.volumes.insert(name.clone(), size_gb);
+        if self.schema >= 13 {
+            self.written.insert(key, self.revision);
+        }
     }
 
     pub(crate) fn record_write(&mut self, change: &Change) {

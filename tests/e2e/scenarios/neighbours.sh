@@ -137,6 +137,8 @@ check_store() {
     add_host 2
     start_node 2
     refuses 'has the disks of cluster' on 2 blixard volume create db --size 16M
+    head -c 1M /dev/urandom >second.raw
+    refuses 'has the disks of cluster' on 2 blixard image import second second.raw
     # As if both had claimed the store at the same time.
     local mark
     eventually second_state_volume

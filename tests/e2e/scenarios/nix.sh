@@ -61,6 +61,28 @@ on 2 nix-store --query --roots "$runner" | grep -v -e '^/proc/' -e '^{'
 on 2 nix-store --gc
 on 2 test -x "$runner/bin/microvm-run"
 
+step 'a rotation revokes the signing keys'
+cp "$narinfo" old.narinfo
+blixard cluster rotate-ca
+eventually grep -E '^Sig: blixard-[0-9]+-r1:' "$narinfo"
+eventually lacks 'Nix signing keys' blixard doctor
+blixard vm sleep web
+blixard cluster drain n1 --undo
+blixard cluster drain n2
+eventually on 1 nix-store --delete "$runner"
+cp "$narinfo" new.narinfo && cp old.narinfo "$narinfo"
+blixard vm start web --no-wait
+eventually shows 'lacks a signature by a trusted key' blixard describe web
+cp new.narinfo "$narinfo"
+blixard vm sleep web
+blixard vm start web
+prints n1 field web node
+blixard vm sleep web
+blixard cluster drain n2 --undo
+blixard cluster drain n1
+blixard vm start web
+prints kept guest web 'cat /file'
+
 step 'refused flakes'
 refuses 'at most one network interface' in_flake blixard vm create router --flake .#router
 refuses 'need the guest agent' in_flake blixard vm create user --flake .#user --port 8080:80

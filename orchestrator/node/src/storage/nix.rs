@@ -14,6 +14,7 @@ use blixard_api::platform::is_store_path;
 use tokio::process::Command;
 
 use orchestrator_runtime::program;
+use orchestrator_state::nix_key_rotation;
 use store::{Store, narinfo_name};
 
 /// The cache's default place in the store.
@@ -44,14 +45,14 @@ impl NixCache {
         }
     }
 
-    /// Copies a closure from this node's store to the cache. Returns the public key of its signatures.
-    pub async fn publish(&self, path: &str) -> io::Result<String> {
+    /// Copies a closure from this node's store to the cache. Returns the public key of its signatures, which is for this `rotation`.
+    pub async fn publish(&self, path: &str, rotation: u64) -> io::Result<String> {
         if !Path::new(path).exists() {
             return Err(io::Error::other(format!(
                 "{path} is not in this node's Nix store; run the command on a node, or first `nix copy --to ssh://NODE {path}`"
             )));
         }
-        let key = self.sign(path).await?;
+        let key = self.sign(path, rotation).await?;
         if let Some(url) = &self.url {
             copy_to(url, path).await?;
             return Ok(key);
@@ -81,29 +82,33 @@ impl NixCache {
     }
 
     /// Returns the public key.
-    async fn sign(&self, path: &str) -> io::Result<String> {
-        if !self.key_file.exists() {
-            let name = format!("blixard-{}", orchestrator_runtime::clock::now_ms());
-            let key = nix(&["key", "generate-secret", "--key-name", &name], "").await?;
-            // A concurrent request may have made one meanwhile.
-            if !self.key_file.exists() {
-                program::write_private(&self.key_file, &key)?;
+    async fn sign(&self, path: &str, rotation: u64) -> io::Result<String> {
+        let stored = std::fs::read_to_string(&self.key_file).ok();
+        let secret = match stored.filter(|it| nix_key_rotation(it) == rotation) {
+            Some(secret) => secret,
+            None => {
+                let name = format!(
+                    "blixard-{}-r{rotation}",
+                    orchestrator_runtime::clock::now_ms()
+                );
+                let secret = nix(&["key", "generate-secret", "--key-name", &name], "").await?;
+                program::write_private(&self.key_file, &secret)?;
+                secret
             }
-        }
-        let key_file = self.key_file.display().to_string();
+        };
+        // A concurrent request may replace the file.
         nix(
             &[
                 "store",
                 "sign",
                 "--key-file",
-                &key_file,
+                "/dev/stdin",
                 "--recursive",
                 path,
             ],
-            "",
+            &secret,
         )
         .await?;
-        let secret = std::fs::read_to_string(&self.key_file)?;
         Ok(nix(&["key", "convert-secret-to-public"], &secret)
             .await?
             .trim()

@@ -15,6 +15,7 @@ pub(crate) async fn send_with_reason<T: DeserializeOwned>(
     glidefs: &Client,
     call: Call<T>,
 ) -> Result<T, RequestError> {
+    let glidefs = crate::credentials::glidefs(glidefs);
     let response = glidefs.ask_with_reason(call.method, &call.path, call.body.as_ref());
     response.await.map_err(|mut failure| {
         failure.reason = translated(&failure).unwrap_or(failure.code.into());

@@ -80,7 +80,7 @@ async fn read(
     len: u32,
 ) -> io::Result<Vec<u8>> {
     let route = server::salvage_data(&salvage.id, at, len.into()).path;
-    glidefs
+    crate::credentials::glidefs(glidefs)
         .bytes(&route)
         .await
         .map(Vec::from)

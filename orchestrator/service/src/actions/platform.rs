@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{ApiError, Node, Result};
 use orchestrator_cluster::raft::AskError;
-use orchestrator_state::{Change, Done, HealthChange, NodeChange};
+use orchestrator_state::{Change, Done, HealthChange, NodeChange, State};
 
 const ADVERTISE_INTERVAL: Duration = Duration::from_secs(2);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(20);
@@ -88,12 +88,55 @@ impl Node {
             Ok(_) | Err(AskError::TooNew) => {}
             Err(error) => return Err(error.into()),
         }
-        let key = self.nix.publish(path).await.map_err(|error| {
-            ApiError::conflict(format!(
-                "cannot copy the runner to the binary cache: {error}"
-            ))
-        })?;
-        Ok(self.cluster.commit(None, Change::TrustNixKey(key)).await?)
+        self.sign_and_publish(path).await
+    }
+
+    async fn sign_and_publish(&self, path: &str) -> Result<Done> {
+        let latest = || self.read(|state| state.keys.step.0);
+        loop {
+            let rotation = latest().await?;
+            let key = self.nix.publish(path, rotation).await.map_err(|error| {
+                ApiError::conflict(format!(
+                    "cannot copy the runner to the binary cache: {error}"
+                ))
+            })?;
+            // A rotation meanwhile may have revoked the key without seeing this closure.
+            if latest().await? == rotation {
+                return Ok(self.cluster.commit(None, Change::TrustNixKey(key)).await?);
+            }
+        }
+    }
+
+    /// Completes each rotation of the CA by replacing the Nix signing keys. Never returns.
+    pub async fn keep_revoking_nix_keys(&self) {
+        loop {
+            tokio::time::sleep(ADVERTISE_INTERVAL).await;
+            if self.cluster.known().look(State::nix_signer) == Some(self.cluster.me)
+                && let Err(error) = self.revoke_nix_keys().await
+            {
+                tracing::warn!(%error, "cannot sign the runners again, so the old Nix keys stay trusted; retrying");
+                tokio::time::sleep(PRUNE_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn revoke_nix_keys(&self) -> Result<Done> {
+        let (rotation, keys, roots) = self
+            .read(|state| (state.keys.step.0, state.nix_keys.clone(), state.nix_roots()))
+            .await?;
+        for path in &roots {
+            // Fetching checks the old signatures, so nothing that was planted in the cache gets a new one.
+            let signed = match self.nix.fetch(path, &keys).await {
+                Ok(()) => self.sign_and_publish(path).await.map(drop),
+                Err(error) => Err(ApiError::conflict(format!("cannot fetch {path}: {error}"))),
+            };
+            // The other roots include failed publications.
+            if self.read(|state| state.runners().contains(path)).await? {
+                signed?;
+            }
+        }
+        let revoke = Change::RevokeNixKeys { rotation };
+        Ok(self.cluster.commit(None, revoke).await?)
     }
 
     /// Removes the paths that no runner needs from the binary cache. Never returns.

@@ -37,9 +37,11 @@ impl Node {
     pub(crate) async fn put_volume(
         &self,
         mut request: VolumeSpec,
-
         options: &Options,
     ) -> Result<Done> {
+        let mut read_at = self.cluster.read_at();
+        self.check_volume_unchanged(&request.disk.name, read_at)
+            .await?;
         if let Some(from) = self
             .read(|state| deleted_source(state, &request.disk))
             .await?
@@ -65,10 +67,14 @@ impl Node {
                 if volume.size_gb >= spec.size_gb {
                     return Ok(kept);
                 }
+                read_at = read_at.and(Some(kept.revision));
             }
             let mut growth = VolumePatch::default();
             growth.size_gb = Some(spec.size_gb);
-            return self.update_volume(&spec.name, growth, options).await;
+            return self
+                .unless_changed_since(read_at)
+                .update_volume(&spec.name, growth, options)
+                .await;
         }
         self.create_new_volume(request, backing, options).await
     }
@@ -181,9 +187,14 @@ impl Node {
         options: &Options,
     ) -> Result<Done> {
         let deadline = Instant::now() + CONCURRENT_WAIT_MAX;
+        let read_at = self.cluster.read_at();
         loop {
+            if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
+                return Ok(done);
+            }
             let node = self.unless_changed_since(Some(self.read(|state| state.revision).await?));
-            match Box::pin(node.try_update_volume(name, &update, options)).await {
+            self.check_volume_unchanged(name, read_at).await?;
+            match Box::pin(node.try_update_volume(name, &update, read_at, options)).await {
                 Err(error)
                     if error.code == ErrorCode::ConcurrentChange && Instant::now() < deadline =>
                 {
@@ -197,15 +208,18 @@ impl Node {
         }
     }
 
+    async fn check_volume_unchanged(&self, name: &Name, read_at: Option<u64>) -> Result<()> {
+        let checked = self.read(|state| state.check_volume_unchanged(name, read_at));
+        Ok(checked.await??)
+    }
+
     async fn try_update_volume(
         &self,
         name: &Name,
         update: &VolumePatch,
+        read_at: Option<u64>,
         options: &Options,
     ) -> Result<Done> {
-        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
-            return Ok(done);
-        }
         let volume = self.read(|state| state.volume(name)).await??;
         let disk: DiskSpec = serde_json::from_value(
             json!({"name": name, "size_gb": update.size_gb.unwrap_or(volume.size_gb)}),
@@ -228,6 +242,7 @@ impl Node {
             }
             (None, None) => {
                 let grow = |generation| async move {
+                    self.check_volume_unchanged(name, read_at).await?;
                     self.charge(UsageChange::Reserve(disk.clone())).await?;
                     self.resize(&disk, generation).await
                 };

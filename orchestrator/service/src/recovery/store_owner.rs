@@ -83,9 +83,14 @@ impl Node {
 }
 
 fn has_disks(state: &State) -> bool {
-    !state.archive.held.is_empty()
-        || state
-            .keys(Kind::Volume, std::ops::Bound::Unbounded)
+    let has_any = |kind| {
+        state
+            .keys(kind, std::ops::Bound::Unbounded)
             .next()
             .is_some()
+    };
+    !state.archive.held.is_empty()
+        || [Kind::Volume, Kind::Image, Kind::Function]
+            .into_iter()
+            .any(has_any)
 }

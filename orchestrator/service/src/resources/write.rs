@@ -9,6 +9,15 @@ use super::{Host, Rules, names};
 use crate::{ApiError, Caller, Node, Result};
 use orchestrator_state::{Done, Footprint, Kind, ResourceError, State};
 
+/// The kinds whose resources write to the store.
+const WITH_DISKS: [Kind; 5] = [
+    Kind::Vm,
+    Kind::Volume,
+    Kind::Deployment,
+    Kind::Image,
+    Kind::Function,
+];
+
 /// What a request to store a resource does if the name is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IfExists {
@@ -60,7 +69,7 @@ impl Node {
                     spec,
                 ))
             };
-            if matches!(K::KIND, Kind::Vm | Kind::Volume | Kind::Deployment) {
+            if WITH_DISKS.contains(&K::KIND) {
                 self.check_owns_store().await?;
             }
             let mut checked = self.read(check).await??;

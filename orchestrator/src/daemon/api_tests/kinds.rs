@@ -214,15 +214,19 @@ impl<K: Rules> Suite<K> {
     }
 
     async fn stale_update_is_refused(&self) {
-        // No client reads a secret or a token to write it back.
-        if EXTERNAL.contains(&K::KIND) || [Kind::Secret, Kind::Token].contains(&K::KIND) {
+        // A token cannot be updated.
+        if EXTERNAL.contains(&K::KIND) && K::KIND != Kind::Volume || K::KIND == Kind::Token {
             return;
         }
         let revision = self.0.get("shop", "revision").await["revision"].take();
         let put = format!("{}&if_revision={revision}", Self::line("shop", "PUT", ""));
         // A change to another resource is no conflict.
         self.0.ok("lab POST services", service("other")).await;
-        self.0.ok(&put, Self::spec("shop", 0)).await;
+        if K::KIND == Kind::Volume {
+            self.write("shop", 1).await;
+        } else {
+            self.0.ok(&put, Self::spec("shop", 0)).await;
+        }
         let written = self.read("shop").await;
         self.0
             .refuses("concurrent_change", &put, Self::spec("shop", 1))

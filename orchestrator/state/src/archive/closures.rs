@@ -17,10 +17,16 @@ impl Archive {
 }
 
 impl State {
-    /// The runners of all VMs, deployment revisions and recovery points, and the recently published ones.
+    /// The runners in use, and the recently published ones.
     pub fn nix_roots(&self) -> BTreeSet<String> {
-        let archive = &self.archive;
-        let saved = archive.all_saved();
+        let mut roots = self.runners();
+        roots.extend(self.archive.closures.iter().cloned());
+        roots
+    }
+
+    /// The runners of all VMs, deployment revisions and recovery points.
+    pub fn runners(&self) -> BTreeSet<String> {
+        let saved = self.archive.all_saved();
         let saved = saved.filter_map(|it: &Saved| Some(&*it.vm.as_ref()?.definition.settings));
         let vms = self.vms.values().flat_map(|it| {
             std::iter::once(&it.guest.settings).chain(it.guest.next_settings.as_deref())
@@ -30,9 +36,6 @@ impl State {
             .deployments
             .values()
             .flat_map(crate::resources::deployments::Deployment::runners);
-        runners
-            .chain(revisions)
-            .chain(archive.closures.iter().cloned())
-            .collect()
+        runners.chain(revisions).collect()
     }
 }

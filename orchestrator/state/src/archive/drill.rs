@@ -81,7 +81,7 @@ impl State {
             self.keep_as_volumes(vm, |_, _| true);
             self.remove_for_dry_run(vm);
         }
-        self.volumes.remove(disk);
+        self.set_volume(disk, None);
         self.ceph.volumes.remove(disk);
         users
     }

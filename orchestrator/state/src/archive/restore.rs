@@ -329,7 +329,7 @@ impl State {
             if is_renamed || saved.created.contains(&*it.name) {
                 self.vm(name)?.created.insert(disk.clone());
             } else {
-                self.volumes.insert(disk.clone(), it.size_gb);
+                self.set_volume(disk, Some(it.size_gb));
             }
         }
         let exists = |disk: &Name| {
@@ -363,7 +363,7 @@ impl State {
                     .retain(|name, _| plan.disks.iter().all(|it| it.0 != *name));
                 return Err(error.into());
             }
-            self.volumes.insert(spec.name, spec.size_gb);
+            self.set_volume(&spec.name, Some(spec.size_gb));
         }
         Ok(())
     }

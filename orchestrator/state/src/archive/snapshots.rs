@@ -475,7 +475,7 @@ impl State {
             let vm = self.vm(&plan.vm.spec.name)?;
             vm.made.insert(fork.name.clone());
             match vm.outlives_it(disk) {
-                true => _ = self.volumes.insert(fork.name.clone(), fork.size_gb),
+                true => self.set_volume(&fork.name, Some(fork.size_gb)),
                 false => _ = vm.created.insert(fork.name.clone()),
             }
         }

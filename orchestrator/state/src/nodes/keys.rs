@@ -40,6 +40,12 @@ pub enum KeyChange {
     },
 }
 
+/// The rotation that a public or secret Nix key was made for. Keys have the form `NAME-rROTATION:BASE64`.
+pub fn nix_key_rotation(key: &str) -> u64 {
+    let number = key.split_once(':').and_then(|it| it.0.rsplit_once("-r"));
+    number.and_then(|it| it.1.parse().ok()).unwrap_or(0)
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RotationPhase {
@@ -113,6 +119,32 @@ impl State {
             _ => return Err(ResourceError::Outdated),
         }
         Ok(())
+    }
+
+    pub(crate) fn revoke_nix_keys(&mut self, rotation: u64) -> Result<(), ResourceError> {
+        if rotation != self.keys.step.0 {
+            return Err(ResourceError::Outdated);
+        }
+        self.nix_keys.retain(|it| nix_key_rotation(it) == rotation);
+        Ok(())
+    }
+
+    /// The node that must sign all runners again, if Nix keys of an earlier rotation are still trusted.
+    pub fn nix_signer(&self) -> Option<NodeId> {
+        let is_retired = |key: &String| nix_key_rotation(key) != self.keys.step.0;
+        if self.schema < 13 || !self.nix_keys.iter().any(is_retired) {
+            return None;
+        }
+        let has_nix = |id| {
+            self.platforms
+                .get(id)
+                .is_some_and(|it| it.features.contains(&blixard_api::platform::Feature::Nix))
+        };
+        let mut nodes = self
+            .nodes
+            .iter()
+            .filter(|(id, node)| !node.is_lost && has_nix(*id));
+        nodes.next().map(|it| *it.0)
     }
 
     /// The disk of a removed node has its invitation and the CA key, so its removal starts a rotation.

@@ -137,7 +137,7 @@ impl State {
                 }
                 match outcome {
                     VolumeOutcome::Unchanged => {}
-                    VolumeOutcome::Exists { size_gb } => _ = self.volumes.insert(name, size_gb),
+                    VolumeOutcome::Exists { size_gb } => self.set_volume(&name, Some(size_gb)),
                     VolumeOutcome::Deleted => {
                         self.remove_volume(&name);
                         self.forget_export(&name);
@@ -180,7 +180,7 @@ impl State {
             vm.made.remove(name);
             vm.guest.copies.remove(name);
         }
-        self.volumes.remove(name);
+        self.set_volume(name, None);
         self.ledger.origins.remove(name);
     }
 
@@ -224,15 +224,19 @@ impl State {
             .disks
             .iter()
             .filter(|it| vm.made.contains(&it.name) || vm.created.contains(&it.name));
-        for disk in existing.filter(|it| is_left(vm, &it.name)) {
-            let real_gb = self.disk_gb(vm, disk);
-            let size_gb = self.volumes.entry(disk.name.clone()).or_default();
-            *size_gb = size_gb.max(real_gb);
-            if let Some(from) = disk.from.clone().filter(|_| self.schema >= 11) {
-                self.ledger.origins.insert(
-                    disk.name.clone(),
-                    (from, vm.images.get(&disk.name).cloned()),
-                );
+        let left = existing.filter(|it| is_left(vm, &it.name));
+        let left = Vec::from_iter(left.map(|it| {
+            (
+                it.clone(),
+                self.disk_gb(vm, it),
+                vm.images.get(&it.name).cloned(),
+            )
+        }));
+        for (disk, real_gb, image) in left {
+            let size_gb = self.volumes.get(&disk.name).copied().unwrap_or_default();
+            self.set_volume(&disk.name, Some(size_gb.max(real_gb)));
+            if let Some(from) = disk.from.filter(|_| self.schema >= 11) {
+                self.ledger.origins.insert(disk.name, (from, image));
             }
         }
     }

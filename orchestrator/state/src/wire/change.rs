@@ -58,6 +58,10 @@ pub enum Change {
     #[serde(rename = "operations")]
     Automation(AutomationChange),
     TrustNixKey(String),
+    /// Stops trusting the Nix signing keys of all other rotations, if this one is still the latest.
+    RevokeNixKeys {
+        rotation: u64,
+    },
     /// A node is about to copy this closure to the binary cache.
     NixPublished(String),
 

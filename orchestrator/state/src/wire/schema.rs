@@ -52,6 +52,7 @@ impl Change {
             Self::Grant(GrantChange::Advertise { host, .. }) if host.other_platform.is_some() => 8,
             Self::Grant(GrantChange::Advertise { .. } | GrantChange::Set { .. }) => 7,
             Self::TrustNixKey(_) => 8,
+            Self::RevokeNixKeys { .. } => 13,
             Self::Ceph(change) => of_ceph(change),
             Self::Keys(change) => of_keys(change),
             Self::Tenancy(change) => of_tenancy(change),

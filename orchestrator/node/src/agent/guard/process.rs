@@ -77,7 +77,7 @@ impl Guard {
         let orders = Orders {
             roster: grant.roster,
             address: glidefs.address.to_string(),
-            token: glidefs.token.clone(),
+            token: crate::credentials::glidefs(glidefs).token,
         };
         if self.written.as_ref() != Some(&orders) {
             if let Err(error) = write_orders(&self.directory, &orders) {

@@ -37,7 +37,8 @@ impl Node {
             "credentials",
             self.certificate_problems()
                 .into_iter()
-                .chain(orchestrator_node::credentials::stale(&self.config)),
+                .chain(orchestrator_node::credentials::stale())
+                .chain(self.cluster.known().look(retired_nix_keys)),
         );
         report.list("confinement", self.missing_confinement().await);
         let holes = self.cluster.known().look(|state| {
@@ -214,6 +215,13 @@ impl Node {
         let open = Vec::from_iter(open.map(|it| format!("\"{it}/32\""))).join(", ");
         (!open.is_empty()).then(|| format!("guests on other nodes can reach this node's further addresses; add {open} to `network.deny` on every node"))
     }
+}
+
+fn retired_nix_keys(state: &State) -> Option<String> {
+    let signer = &state.nodes.get(&state.nix_signer()?)?.name;
+    Some(format!(
+        "Nix signing keys from before the last rotation are trusted until node `{signer}` has signed all runners again; if this stays, see its log"
+    ))
 }
 
 pub(super) fn check_tokens(state: &State, report: &mut Report) {
