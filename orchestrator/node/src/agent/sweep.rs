@@ -44,6 +44,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             if revision != swept && self.sweep_files(data).await.unwrap_or(false) {
                 swept = revision;
             }
+            orchestrator_vmm::memory::pager::remove_killed(&self.pagers_dir).ok();
             if let Some(glidefs) = glidefs.filter(|_| Instant::now() >= cache_due) {
                 self.sweep_cache(glidefs, &mut checks).await;
                 let vms = self

@@ -113,11 +113,7 @@ impl Image {
     fn add_user(&self, directory: &Path, marker: &Path) -> io::Result<()> {
         let _lock = lock_all(directory)?;
         let pagers = directory.parent().unwrap_or(directory);
-        for other in fs::read_dir(pagers)?.flatten().map(|it| it.path()) {
-            if was_killed(&other) {
-                fs::remove_dir_all(other)?;
-            }
-        }
+        remove_killed_locked(pagers)?;
         let user = if self.is_lasting {
             self.source()
         } else {
@@ -206,6 +202,19 @@ pub fn is_intact(file: &Path) -> bool {
         Ok(served) => served.is_symlink() && !was_killed(served.parent().unwrap_or(&served)),
         Err(_) => file.exists(),
     }
+}
+
+/// Deletes the directories of the pagers that were killed. Does nothing while a pager starts or exits.
+pub fn remove_killed(pagers: &Path) -> io::Result<()> {
+    let lock = File::open(pagers)?;
+    lock.try_lock()?;
+    remove_killed_locked(pagers)
+}
+
+fn remove_killed_locked(pagers: &Path) -> io::Result<()> {
+    let all = fs::read_dir(pagers)?.flatten().map(|it| it.path());
+    all.filter(|it| was_killed(it))
+        .try_for_each(fs::remove_dir_all)
 }
 
 /// Whether the pager of this directory was killed, or the host has rebooted.

@@ -20,7 +20,6 @@ from . import (
     failures,
     guests,
     history,
-    known_faults,
     leftovers,
     model,
     recovery,
@@ -37,12 +36,10 @@ COMMANDS_PER_S_MIN, STRETCH_MAX = 0.25, 3
 
 def main():
     parser = argparse.ArgumentParser(prog="churn")
-    parser.add_argument("--known-faults", type=known_faults.parse, default=set())
     parser.add_argument("seed")
     parser.add_argument("kind", choices=["calm", "faults"])
     parser.add_argument("seconds", type=int)
     options = parser.parse_args()
-    known_faults.turn_on(options.known_faults)
     history.log(f"round: {vars(options)}")
 
     before = leftovers.census()

@@ -6,8 +6,6 @@ import threading
 import time
 from dataclasses import dataclass, field
 
-from . import known_faults
-
 # A failed command may still take effect, for example after its node has returned.
 LATE_EFFECT_S = 120
 # After a fault has been repaired, elections, failovers and cleanups still take time.
@@ -97,13 +95,10 @@ def during(events, began, ended):
     return [it for it in events if it.overlaps(began, ended)]
 
 
-def report(text, known=None):
-    """Fails the round, unless `known` names a known fault whose check is off."""
-    if known and known_faults.is_off(known):
-        text = f"Known fault {known}: {text}"
-    else:
-        text = f"FAILED{f' ({known})' if known else ''}: {text}"
-        findings.append(text)
+def report(text):
+    """Fails the round."""
+    text = f"FAILED: {text}"
+    findings.append(text)
     if text not in reported:
         reported.add(text)
         log(text)

@@ -36,13 +36,7 @@ def delete(words):
 def check(before):
     left = cluster.remaining(lambda: census() - before)
     for thing in sorted(left):
-        history.report(f"left over: {thing}", known_fault(thing))
-
-
-def known_fault(thing):
-    if thing.startswith("file ") and "/pagers/" in thing and history.faults:
-        return "killed-pager"
-    return None
+        history.report(f"left over: {thing}")
 
 
 def census():
