@@ -319,7 +319,7 @@ pub(super) const SERVER_COUNTERS: &[Row<MetersDocument, f64>] = &[
     ),
     (
         "glidefs_cache_persists",
-        "Cache fdatasync calls, each serving a batch of flushes",
+        "Durable writes and fdatasync calls of the cache, each serving a batch of flushes",
         |m| float(m.cache.persists),
     ),
     (

@@ -11,6 +11,10 @@ use crate::Instant;
 
 /// Interval between the starts of two steps on a shard that is never idle. A sync step takes a quarter of it.
 pub(super) const PAUSE_MAX: Duration = Duration::from_micros(600);
+/// The same while clients flush. A step reads from the disk, and a flush waits behind that read.
+const FLUSHING_PAUSE_MAX: Duration = Duration::from_millis(2);
+/// Clients count as flushing for this long after a flush has begun.
+const FLUSH_INTERVAL_MAX: Duration = Duration::from_millis(1);
 
 /// A FIFO queue of background steps, which are released one at a time.
 #[derive(Debug, Default)]
@@ -21,7 +25,10 @@ pub(super) struct Background {
     called: usize,
     /// One past the last urgent ticket. Tickets below this are released without a pause.
     hurried: usize,
-    due: Instant,
+    /// When the last ticket was released.
+    stepped: Option<Instant>,
+    /// Until when the shard counts as busy with flushes.
+    flushing_until: Instant,
 }
 
 impl Background {
@@ -48,12 +55,31 @@ impl Background {
         self.waiting.is_empty()
     }
 
-    /// Releases the next ticket if it is due, and returns its waker. `is_idle` means that no task is ready.
+    pub(super) fn flush_begins(&mut self, now: Instant) {
+        self.flushing_until = now + FLUSH_INTERVAL_MAX;
+    }
+
+    /// When the next ticket is due, if one waits. `is_idle` means that no task is ready.
+    pub(super) fn due(&self, now: Instant, is_idle: bool) -> Option<Instant> {
+        self.waiting.front()?;
+        let Some(stepped) = self.stepped.filter(|_| self.called >= self.hurried) else {
+            return Some(now);
+        };
+        let is_flushing = now < self.flushing_until;
+        Some(match (is_flushing, is_idle) {
+            (true, true) => (stepped + FLUSHING_PAUSE_MAX).min(self.flushing_until),
+            (true, false) => stepped + FLUSHING_PAUSE_MAX,
+            (false, true) => now,
+            (false, false) => stepped + PAUSE_MAX,
+        })
+    }
+
+    /// Releases the next ticket if it is due, and returns its waker.
     pub(super) fn call(&mut self, now: Instant, is_idle: bool) -> Option<Waker> {
-        let is_due = is_idle || now >= self.due || self.called < self.hurried;
+        let is_due = self.due(now, is_idle)? <= now;
         let next = self.waiting.pop_front_if(|_| is_due)?;
         self.called += 1;
-        self.due = now + PAUSE_MAX;
+        self.stepped = Some(now);
         Some(next)
     }
 }
@@ -84,6 +110,29 @@ mod tests {
         assert_eq!(called_at(start + 9 * PAUSE_MAX, true), 3);
         assert_eq!(called_at(start + 9 * PAUSE_MAX, true), 4);
         assert!(background.is_empty());
+    }
+
+    #[test]
+    fn a_shard_that_waits_for_flushes_is_not_idle() {
+        let (mut background, start) = (Background::default(), Instant::default());
+        let tickets = [(); 4].map(|()| background.ticket(false));
+        let mut steps = Vec::new();
+        for now in (0..5).map(|it| start + it * FLUSHING_PAUSE_MAX / 4) {
+            background.flush_begins(now);
+            steps.push(background.call(now, true).is_some());
+        }
+        assert_eq!(steps, [true, false, false, false, true]);
+        let (last, end) = (
+            start + FLUSHING_PAUSE_MAX,
+            start + FLUSHING_PAUSE_MAX + FLUSH_INTERVAL_MAX,
+        );
+        assert_eq!(
+            background.due(last, true),
+            Some(end),
+            "the flushes have ended by then"
+        );
+        background.ticket(true);
+        assert!(background.call(last, true).is_some() && is_called(&mut background, tickets[2]));
     }
 
     #[test]

@@ -496,6 +496,7 @@ impl File for LinuxFile {
         source: &Self,
         bytes: Range<u64>,
     ) -> Result<(), DiskError> {
+        self.shard.flush_begins();
         self.copy(at, source, bytes, ReadWriteFlags::DSYNC).await?;
         check_writeback(&source.open.fd).or_else(source.failed("write back"))
     }

@@ -122,13 +122,10 @@ impl Shard {
     fn wait(&self) -> io::Result<()> {
         self.outbox.leaves();
         if !self.background.borrow().is_empty() {
-            // Reap first, so that the tasks of new requests count as ready.
-            self.ring.turn(Some(Duration::ZERO))?;
-            let is_idle = self.executor.ready_count() == 0;
-            if let Some(next) = self.background.borrow_mut().call(now(), is_idle) {
-                next.wake();
+            self.release_background()?;
+            if self.executor.ready_count() > 0 {
+                return Ok(());
             }
-            return Ok(());
         }
         if self.executor.ready_count() > 0 {
             return self.ring.turn(Some(Duration::ZERO));
@@ -150,6 +147,17 @@ impl Shard {
             Duration::MAX
         });
         self.spin.set(spin);
+        Ok(())
+    }
+
+    /// Wakes the next background step if it is due.
+    fn release_background(&self) -> io::Result<()> {
+        // Reap first, so that the tasks of new requests count as ready.
+        self.ring.turn(Some(Duration::ZERO))?;
+        let is_idle = self.executor.ready_count() == 0;
+        if let Some(next) = self.background.borrow_mut().call(now(), is_idle) {
+            next.wake();
+        }
         Ok(())
     }
 
@@ -181,7 +189,9 @@ impl Shard {
         let timeout = if self.executor.ready_count() > 0 {
             Some(Duration::ZERO)
         } else {
-            self.timers.next_deadline().map(|at| at.since(now()))
+            let step = self.background.borrow().due(now(), true);
+            let deadlines = step.into_iter().chain(self.timers.next_deadline());
+            deadlines.min().map(|at| at.since(now()))
         };
         if timeout == Some(Duration::ZERO) {
             self.doorbell.announce_awake();
@@ -200,6 +210,11 @@ impl Shard {
     pub(crate) async fn yield_to_clients(&self, is_urgent: bool) {
         let ticket = self.background.borrow_mut().ticket(is_urgent);
         poll_fn(|cx| self.background.borrow_mut().poll(ticket, cx.waker())).await;
+    }
+
+    /// Records that a durable write begins, which slows background work down.
+    pub(crate) fn flush_begins(&self) {
+        self.background.borrow_mut().flush_begins(now());
     }
 
     /// The number of the current task poll.
