@@ -168,14 +168,14 @@ async def heavy() -> None:
 
 
 async def ops() -> None:
-    """latency of drain, snapshot and fork, each just after a write"""
+    """latency of drain, snapshot, fork and live fork, each just after a write"""
 
     async def sample(operation: Callable[[str], Awaitable[None]], index: int) -> float:
         disk = DISKS[index % len(DISKS)]
         await disk.write()
         return await timed(operation(disk.name))
 
-    for operation in drain, snapshot, fork:
+    for operation in drain, snapshot, fork, live_fork:
         random.shuffle(DISKS)
         samples = (sample(operation, it) for it in range(ARGS.samples))
         seconds = await limited(CONCURRENT_OPS, samples)
@@ -410,6 +410,12 @@ async def snapshot(name: str) -> None:
 
 async def fork(name: str, child: str = "") -> None:
     await export("POST", f"{name}/fork", name=child or f"fork{os.urandom(8).hex()}")
+
+
+async def live_fork(name: str) -> None:
+    child = f"live{os.urandom(8).hex()}"
+    if (await export("POST", f"{name}/fork", name=child, wait="local"))["published"]:
+        raise RuntimeError(f"the fork of {name} was not live")
 
 
 async def export(method: str, path: str, **body: object) -> Any:

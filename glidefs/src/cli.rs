@@ -377,7 +377,7 @@ struct ForkArguments {
     /// Idempotency key: a retry with the same value does not repeat the operation
     #[arg(long, value_name = "ID")]
     request_id: Option<String>,
-    /// Return once the fork is usable on this server, before it is published (experimental)
+    /// Return once the fork is usable on this server, before it is published
     #[arg(long)]
     live: bool,
     /// Print JSON

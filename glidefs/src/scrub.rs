@@ -184,7 +184,7 @@ impl<W: World> Pass<'_, W> {
         }
         loop {
             let after = self.status.borrow().after.clone().unwrap_or_default();
-            let names = self.bucket.names_after(&after, NAMES_PAGE).await?;
+            let names = self.bucket.volumes_after(&after, NAMES_PAGE).await?;
             if names.is_empty() {
                 let mut status = self.status.borrow_mut();
                 (status.after, status.finished_ms) =

@@ -141,7 +141,9 @@ pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, exports: &[Rc<Expor
     let mut members = Vec::with_capacity(exports.len());
     for export in exports {
         let local = export.local().expect("only read-write exports sync");
-        context.lineage.opened(local.id(), export);
+        context
+            .lineage
+            .opened(local.id(), export, context.world.now());
         members.push(Member {
             context: Rc::clone(context),
             export: Rc::clone(export),
@@ -313,7 +315,7 @@ impl<W: World> Syncer<W> {
         let began = self.context.world.now();
         self.ask_inline_budget();
         loop {
-            match self.watched(self.step(&mut attempt, &kept)).await {
+            match self.watched(self.step(&mut attempt, &mut kept)).await {
                 Ok(()) => {
                     let took = self.context.world.now() - began;
                     for member in &self.members {
@@ -333,7 +335,10 @@ impl<W: World> Syncer<W> {
                 Err(SyncError::Overtaken) => {
                     if let Some(attempt) = attempt.take() {
                         // The uploads are older than the cut that is now published.
-                        self.give_back(&kept.and(&attempt)).await;
+                        if !attempt.defers_writes {
+                            kept = kept.and(&attempt);
+                        }
+                        self.give_back(&kept).await;
                         kept = Kept::default();
                     }
                 }
@@ -413,13 +418,44 @@ impl<W: World> Syncer<W> {
     }
 
     /// Begins, uploads and publishes. After a failure, the next call resumes from the progress left in `attempt`.
-    async fn step(&self, attempt: &mut Option<Attempt<W>>, kept: &Kept) -> Result<(), SyncError> {
+    ///
+    /// If the store refuses the upload, as a full one does, the changes that free space are published without it.
+    async fn step(
+        &self,
+        attempt: &mut Option<Attempt<W>>,
+        kept: &mut Kept,
+    ) -> Result<(), SyncError> {
+        Box::pin(self.finish_deferring(attempt)).await?;
         if attempt.is_none() {
             *attempt = Box::pin(self.begin(kept)).await?;
         }
-        let Some(attempt) = attempt else {
+        let Some(current) = attempt else {
             return Ok(());
         };
+        let Err(error) = self.upload_and_publish(current).await else {
+            return Ok(());
+        };
+        let frees_space = self.members.iter().any(|it| it.export.orders.frees_space());
+        if frees_space && is_refusal(&error) && current.is_deferrable() {
+            *kept = kept.and(current);
+            *attempt = None;
+            *attempt = Some(Box::pin(self.begin_without_writes()).await?);
+            Box::pin(self.finish_deferring(attempt)).await?;
+        }
+        Err(error)
+    }
+
+    /// Publishes and takes an attempt that defers the writes.
+    async fn finish_deferring(&self, attempt: &mut Option<Attempt<W>>) -> Result<(), SyncError> {
+        if let Some(deferring) = attempt.as_ref().filter(|it| it.defers_writes) {
+            self.publish(deferring).await?;
+            *attempt = None;
+            self.after_publish();
+        }
+        Ok(())
+    }
+
+    async fn upload_and_publish(&self, attempt: &Attempt<W>) -> Result<(), SyncError> {
         let deadline = self.context.world.now() + self.context.config.sync.publish_interval_min;
         self.uploads_quickly.set(false);
         self.upload(attempt).await?;
@@ -578,7 +614,9 @@ impl<W: World> Syncer<W> {
         loop {
             let is_leaving = self.export().role() == Role::Leaving;
             let mut members = self.members.iter();
-            if is_leaving && members.any(|it| it.export.orders.is_staying()) {
+            if is_leaving && members.any(|it| it.export.orders.is_staying())
+                || self.export().orders.is_abandoned()
+            {
                 self.end(Role::Closed);
                 return Task::Ends;
             }
@@ -655,6 +693,10 @@ fn verdict(error: &SyncError) -> Verdict {
         VolumeError::Vanished { .. } => Verdict::Vanished,
         _ => Verdict::Again,
     }
+}
+
+fn is_refusal(error: &SyncError) -> bool {
+    matches!(error, SyncError::Volume(VolumeError::Store(it)) if it.kind == world::StoreErrorKind::Refused)
 }
 
 /// Whether the error is temporary. Otherwise it needs an operator.

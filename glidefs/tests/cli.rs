@@ -532,13 +532,13 @@ fn fork_commands_speak_to_the_api() {
     let why = "object `nbd/v/pins/09` is damaged";
     assert_eq!(
         tree,
-        format!("vm-a\n├─ child\n└─ {unreadable}: cannot be read: {why}\n")
+        format!("vm-a\n├─ child\n├─ grandchild\n└─ {unreadable}: cannot be read: {why}\n")
     );
     let tree = json(&["export", "forks", "vm-a"]);
     assert_eq!(tree["forks"][0]["name"], "child");
     assert_eq!(tree["forks"][0]["error"], Value::Null);
     assert_eq!(
-        (&tree["forks"][1]["id"], &tree["forks"][1]["error"]),
+        (&tree["forks"][2]["id"], &tree["forks"][2]["error"]),
         (&Value::from(unreadable), &Value::from(why))
     );
     let fork = stdout(&run(&["fork", "vm-a", "vm-b"]));
@@ -832,7 +832,7 @@ fn salvaged() -> SalvageDocument {
     }
 }
 
-/// The forks of an export with ids after `after`. The last one is unreadable.
+/// The forks of an export with ids after `after`. The last one is unreadable, and the parent of `grandchild` is purged.
 fn forked(of: &str, after: &str) -> Vec<ForkedDocument> {
     let fork = |name: &str, id: &str, direct: bool| ForkedDocument {
         name: name.to_owned(),
@@ -849,7 +849,7 @@ fn forked(of: &str, after: &str) -> Vec<ForkedDocument> {
         fork("grandchild", "08", false),
         unreadable,
     ];
-    forks.retain(|it| it.id.as_str() > after && of != "child");
+    forks.retain(|it| it.id.as_str() > after && of == "vm-a");
     forks
 }
 

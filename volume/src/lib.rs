@@ -269,6 +269,8 @@ struct Now {
     boot: Option<Rc<BootIndex>>,
     /// The previous boot object, which the root no longer references.
     left_boot: Option<Boot>,
+    /// The snapshot that this handle reads.
+    snapshot: Option<[u8; 16]>,
 }
 
 impl Now {
@@ -408,6 +410,7 @@ impl<W: World> Volume<W> {
             installs: 0,
             boot: None,
             left_boot: None,
+            snapshot: None,
         };
         let inner = Inner {
             bucket,
@@ -482,6 +485,7 @@ impl<W: World> Volume<W> {
     pub fn has_edits(&self) -> bool {
         let state = self.inner.state.borrow();
         !state.edits.is_empty()
+            || state.must_forget()
             || state.flattening.has_news()
             || inline::inherits_inline(&state.stored.root)
     }

@@ -9,7 +9,7 @@ pub(crate) mod hedge;
 pub(crate) mod metered;
 mod names;
 mod needs;
-mod object;
+pub(crate) mod object;
 mod prefix_keys;
 pub(crate) mod probe;
 pub(crate) mod publish;

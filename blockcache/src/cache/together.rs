@@ -52,6 +52,8 @@ enum Bound {
     One(End),
     /// For a group: at the newest mark that covers at most this many records in total.
     Mark(u64),
+    /// At the writes that are already published.
+    Published,
 }
 
 impl<W: World> Cache<W> {
@@ -95,6 +97,15 @@ impl<W: World> Cache<W> {
             _ => Bound::Mark(u64::MAX),
         };
         self.note_intents(volumes, intent, bound).await
+    }
+
+    /// Like [`Self::intend_together`], for a root that has none of the unpublished writes.
+    pub async fn intend_without_writes(
+        &self,
+        volumes: &[CacheVolume<W>],
+        intent: &NewIntent,
+    ) -> Result<Vec<Seq>, CacheError> {
+        self.note_intents(volumes, intent, Bound::Published).await
     }
 
     /// The members of this volume's group according to the log, itself first. For startup during a store outage.
@@ -225,6 +236,15 @@ impl<W: World> Cache<W> {
             (Bound::One(end), [only]) => return Ok(vec![only.end_now(end)?]),
             (Bound::One(_), _) => u64::MAX,
             (Bound::Mark(records_max), _) => records_max,
+            (Bound::Published, _) => {
+                let published = |it: &CacheVolume<W>| {
+                    Ok(it
+                        .state()
+                        .ok_or(CacheError::UnknownVolume(it.id))?
+                        .published)
+                };
+                return volumes.iter().map(published).collect();
+            }
         };
         let ids: Vec<Id> = volumes.iter().map(|volume| volume.id).collect();
         let log = self.shared.log.borrow();

@@ -1,6 +1,6 @@
 //! `glidefs fork`: a thin wrapper around the API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use serde::Serialize;
@@ -72,6 +72,8 @@ struct Tree {
 #[derive(Debug, Default)]
 struct Forks {
     names: Vec<String>,
+    /// The indirect forks that still need its data.
+    descendants: Vec<String>,
     /// These may be direct or indirect forks.
     unreadable: Vec<ForkedDocument>,
 }
@@ -80,7 +82,7 @@ struct Forks {
 async fn grown(client: &Client<'_>, root: &str) -> Result<Tree, Failure> {
     let mut children: BTreeMap<String, Forks> = BTreeMap::new();
     let mut left = vec![root.to_owned()];
-    while let Some(name) = left.pop() {
+    while let Some(name) = left.pop().or_else(|| adopt(root, &mut children)) {
         let forks = match direct_forks(client, &name).await? {
             Said::Yes(forks) => forks,
             // It was deleted since its parent listed it.
@@ -102,7 +104,24 @@ async fn grown(client: &Client<'_>, root: &str) -> Result<Tree, Failure> {
             )));
         }
     }
+    let mut top = children.remove(root).unwrap_or_default();
+    // An adopted descendant may have turned out to be the fork of another one.
+    let below = BTreeSet::from_iter(children.values().flat_map(|it| &it.names));
+    top.names.retain(|it| !below.contains(it));
+    top.names.sort();
+    children.insert(root.to_owned(), top);
     Ok(plant(root, &mut children))
+}
+
+/// Moves a descendant that the tree lacks, because a volume in between is purged, directly below `root`.
+fn adopt(root: &str, children: &mut BTreeMap<String, Forks>) -> Option<String> {
+    loop {
+        let name = children.get_mut(root)?.descendants.pop()?;
+        if !children.contains_key(&name) {
+            children.get_mut(root)?.names.push(name.clone());
+            return Some(name);
+        }
+    }
 }
 
 async fn direct_forks(client: &Client<'_>, name: &str) -> Result<Said<Forks>, Failure> {
@@ -116,11 +135,15 @@ async fn direct_forks(client: &Client<'_>, name: &str) -> Result<Said<Forks>, Fa
         if page.is_empty() || forks.len() > TREE_MAX {
             let (unreadable, known): (Vec<_>, Vec<_>) =
                 forks.into_iter().partition(|fork| fork.error.is_some());
-            let direct = known.into_iter().filter(|fork| fork.direct);
-            let mut names: Vec<String> = direct.map(|fork| fork.name).collect();
-            names.sort();
-            names.dedup();
-            return Ok(Said::Yes(Forks { names, unreadable }));
+            let [names, descendants] = [true, false].map(|is_direct| {
+                let some = known.iter().filter(|fork| fork.direct == is_direct);
+                Vec::from_iter(BTreeSet::from_iter(some.map(|fork| fork.name.clone())))
+            });
+            return Ok(Said::Yes(Forks {
+                names,
+                descendants,
+                unreadable,
+            }));
         }
         forks.extend(page);
     }
@@ -128,7 +151,9 @@ async fn direct_forks(client: &Client<'_>, name: &str) -> Result<Said<Forks>, Fa
 
 /// Builds the subtree at `name`. Consumes the entries of `children`, so that each export is expanded only once.
 fn plant(name: &str, children: &mut BTreeMap<String, Forks>) -> Tree {
-    let Forks { names, unreadable } = children.remove(name).unwrap_or_default();
+    let Forks {
+        names, unreadable, ..
+    } = children.remove(name).unwrap_or_default();
     let mut forks: Vec<Tree> = names.iter().map(|fork| plant(fork, children)).collect();
     forks.extend(unreadable.into_iter().map(|fork| Tree {
         id: Some(fork.id),

@@ -98,6 +98,8 @@ fn usage_text(space: &SpaceDocument) -> String {
         row("nothing", space.garbage_bytes),
         row("total", space.stored_bytes),
     ]);
+    let ancestors = space.purged_ancestors.iter();
+    rows.extend(ancestors.map(|it| row(&format!("also in purged {}", it.name), it.own_bytes)));
     table(["HELD BY", "SIZE", "FORK'S OWN DATA"], &rows)
 }
 

@@ -132,7 +132,11 @@ async fn check(bucket: &Bucket<LinuxWorld>, target: &str) -> Result<VerifyReport
             let report = Box::pin(volume.verify(&|offset| progress.set_position(offset))).await;
             // A pin that is not removed expires after a week.
             pin.release().await.ok();
-            return Ok(report?);
+            let report = report?;
+            // Read-only credentials cannot pin a snapshot against repacking.
+            if report.damaged.is_empty() || !Box::pin(volume.follow_snapshot()).await? {
+                return Ok(report);
+            }
         }
     }
     Err("the volume keeps changing; verify a snapshot of it".into())

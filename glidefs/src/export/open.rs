@@ -36,7 +36,7 @@ use super::{Export, Parts, Role, journal};
 use crate::control::HEAD;
 use decide::{Joint, Ours, Plan, Records, Refusal, Seen, decide, join};
 use options::{OpenOptions, Purpose};
-use refusals::{check_named, refused, unavailable, unfit_text};
+use refusals::{check_named, check_no_lost_fork, refused, unavailable, unfit_text};
 use waking::Waking;
 
 /// Attempts to open a volume whose root keeps changing concurrently.
@@ -77,6 +77,7 @@ impl<W: World> ShardContext<W> {
             let fork = self.open_fork(local, options)?;
             return Ok(Opening::Opened(vec![fork]));
         }
+        check_no_lost_fork(name, &self.cache.volumes_named(name))?;
         let attempts = if options.purpose == Purpose::Prepare {
             PREPARE_ATTEMPTS_MAX
         } else {
@@ -710,10 +711,7 @@ impl<W: World> ShardContext<W> {
         volume: Volume<W>,
         owner: Option<&Volume<W>>,
     ) -> Result<Rc<Export<W>>, ConnectError> {
-        let pinned = match owner {
-            Some(owner) => Box::pin(volume.pin_beside(owner, &self.owner.host)).await,
-            None => Box::pin(volume.pin_to_read(&self.owner.host)).await,
-        };
+        let pinned = Box::pin(volume.pin_snapshot(owner, &self.owner.host)).await;
         let Some(pin) = pinned.map_err(|error| unavailable(name, &error))? else {
             return Err(ConnectError::Unavailable(format!(
                 "`{name}` was deleted while it was being opened; reconnect to look up the name again"

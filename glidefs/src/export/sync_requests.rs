@@ -41,6 +41,8 @@ pub(crate) struct SyncRequests {
     leave: Cell<bool>,
     /// A caller is waiting to reopen the volume: abandon a failing detach.
     stay: Cell<bool>,
+    /// The volume is being purged: end instead of retrying a failed sync.
+    abandon: Cell<bool>,
     /// Attempts to publish that failed since the export was opened.
     failures: Cell<u64>,
     last_failure: RefCell<String>,
@@ -200,6 +202,15 @@ impl SyncRequests {
         !self.snapshots.borrow().is_empty()
     }
 
+    /// Whether a publish that lets the collector free space is waiting, and needs none of the unpublished writes.
+    pub(crate) fn frees_space(&self) -> bool {
+        let waiting = self.snapshots.borrow();
+        self.is_carrying()
+            || waiting
+                .iter()
+                .any(|it| matches!(it.1, SnapshotChange::Drop { .. }))
+    }
+
     pub(crate) fn has_snapshot(&self, change: &SnapshotChange) -> bool {
         let waiting = self.snapshots.borrow();
         waiting.iter().any(|(_, known)| known == change)
@@ -298,6 +309,14 @@ impl SyncRequests {
 
     pub(crate) fn is_staying(&self) -> bool {
         self.stay.get()
+    }
+
+    pub(crate) fn abandon(&self, is_abandoned: bool) {
+        self.abandon.set(is_abandoned);
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.abandon.get()
     }
 
     pub(crate) fn failed(&self, text: String) {

@@ -22,7 +22,7 @@ use crate::export::document::{of_export, of_parts, owner_text, to_limits};
 use crate::export::group::Scope::Group;
 use crate::export::group::{self, Door};
 use crate::export::open::confirm::confirm;
-use crate::export::open::decide::Seen;
+use crate::export::open::decide::{Seen, is_forgotten};
 use crate::export::open::options::{IfJournalLost::Refuse, OpenOptions, Purpose};
 use crate::export::prefetch::{boot, hot};
 
@@ -289,7 +289,11 @@ pub(super) fn closed<W: World>(
         Seen::Absent | Seen::Unreachable(_) | Seen::Unreadable(_) => None,
     };
     let local = registry.context().local_volume(name, root);
-    if root.is_none() && local.is_none() {
+    if root.is_none()
+        && local
+            .as_ref()
+            .is_none_or(|it| is_forgotten(it) && matches!(seen, Seen::Absent))
+    {
         check_seen(seen)?;
         return Err(no_export(name));
     }

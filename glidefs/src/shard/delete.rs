@@ -7,7 +7,7 @@ use blockcache::{Id, LocalVolume};
 use glidefs_volume::{RootView, VolumeState};
 use world::World;
 
-use super::answer::{Answer, check_seen, check_unused, closed, leave, open_locked};
+use super::answer::{Answer, check_seen, check_unused, closed, leave, open_locked, wait_for};
 use super::errors::{conflict, refusal, volume_failure};
 use super::loss::{is_ahead, is_loss, not_accepted};
 use crate::control::{ControlErrorKind, DeleteQuery, ExportDocument, Reason, RequestError};
@@ -16,6 +16,7 @@ use crate::export::document::{of_parts, owner_text};
 use crate::export::group::Door;
 use crate::export::open::decide::{Claim, Plan, Refusal, Seen, claim};
 use crate::export::open::options::OpenOptions;
+use crate::export::open::refusals::check_no_lost_fork;
 use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
 
@@ -55,6 +56,11 @@ pub(super) async fn delete<W: World>(
     let (seen, is_broken) = Box::pin(context.lazy_bucket.root_beneath(name, asked)).await;
     let root = root_of(&seen);
     check_asked(context, name, how, &seen)?;
+    let released = Box::pin(release_undrained(context, open.as_deref(), how, &seen)).await?;
+    if let Some(root) = released {
+        registry.remove(name);
+        return forget_all(registry, name, &Seen::Root(root), door).await;
+    }
     let locals = context.local_volumes(name, root);
     // The root that was read may predate a concurrent publish. While an export syncs, only its sync task can declare it
     // lost.
@@ -94,6 +100,7 @@ pub(super) async fn delete<W: World>(
         // It can never be drained, and either the operator accepted the loss or there is nothing to lose.
         end(open.filter(|_| is_given_up));
         registry.remove(name);
+        Box::pin(abort_fork(context, name, &seen)).await?;
         left = release(context, root.filter(|_| is_broken && claim == Claim::Ours)).await?;
     } else if open.is_some() || drains {
         let root = Box::pin(closed_behind(registry, &mut door, name)).await?;
@@ -109,6 +116,78 @@ pub(super) async fn delete<W: World>(
         check_meant(name, how, left.volume)?;
     }
     forget_all(registry, name, &left.map_or(seen, Seen::Root), door).await
+}
+
+/// With the loss accepted, releases a volume that is to be purged but cannot be drained. Returns its root in that case.
+async fn release_undrained<W: World>(
+    context: &ShardContext<W>,
+    open: Option<&Export<W>>,
+    how: &DeleteQuery,
+    seen: &Seen,
+) -> Answer<Option<RootView>> {
+    let is_drainable = |it: &&Export<W>| it.role() == Role::ReadWrite && !it.has_fellows();
+    let Some(export) = open
+        .filter(|_| how.accept_loss && how.purge && root_of(seen).is_some())
+        .filter(is_drainable)
+    else {
+        return Ok(None);
+    };
+    let Some(last) = export
+        .local_state()
+        .map(|it| it.last)
+        .filter(|_| export.root().is_some())
+    else {
+        return Ok(None);
+    };
+    let forks = export.local_state().map(|it| it.forks).unwrap_or_default();
+    // They need the writes.
+    if forks
+        .iter()
+        .any(|it| context.cache.is_pending_fork(it.child))
+    {
+        return Ok(None);
+    }
+    let failures = export.orders.failures();
+    export.orders.abandon(true);
+    export.orders.drain(last);
+    let is_over = || {
+        export.role() != Role::ReadWrite
+            || export.local_state().is_none_or(|it| it.published >= last)
+    };
+    // A failure ends the sync task, which is the other way to succeed.
+    wait_for(export, failures, is_over).await.ok();
+    export.orders.abandon(false);
+    match export.role() {
+        Role::Closed => release(context, export.root().as_ref()).await,
+        _ => Ok(None),
+    }
+}
+
+/// Keeps a closed, unpublished fork out of the store. Its root may be on its way as soon as its parent has published its cut.
+async fn abort_fork<W: World>(context: &ShardContext<W>, name: &str, seen: &Seen) -> Answer<()> {
+    let Some(fork) = context.pending_fork(name) else {
+        return Ok(());
+    };
+    let parent = fork
+        .base
+        .as_ref()
+        .and_then(|it| context.cache.volume(it.parent)?.state());
+    let is_early = parent.is_some_and(|it| {
+        it.forks
+            .iter()
+            .any(|it| it.child == fork.id && !it.is_carried)
+    });
+    if matches!(seen, Seen::Unreadable(_)) || is_early && matches!(seen, Seen::Unreachable(_)) {
+        return Ok(());
+    }
+    let aborted = async {
+        let bucket = context.lazy_bucket.bucket().await?;
+        Box::pin(bucket.abort_live_fork(&fork.name, fork.id, fork.nonce)).await
+    };
+    aborted.await.map_err(|error| {
+        context.lineage.want(name);
+        volume_failure(&error).reworded(|why| format!("the fork may be in the store already, so discarding it needs the store: {why}; try again"))
+    })
 }
 
 /// Drops the closed volume from the cache. `seen` is the last known state of the store.
@@ -141,7 +220,20 @@ fn check_asked<W: World>(
 ) -> Answer<()> {
     let root = root_of(seen);
     check_alone(name, root.filter(|_| how.purge))?;
+    if how.purge && root.is_some_and(|it| it.state != VolumeState::Deleted) {
+        check_no_lost_fork(name, &context.cache.volumes_named(name)).map_err(refusal)?;
+    }
     let pending = context.pending_fork(name);
+    if how.purge
+        && let Some(fork) = &pending
+        && let Some(root) = root.filter(|it| it.state != VolumeState::Deleted)
+        && root.volume != fork.id
+    {
+        let text = format!(
+            "`{name}` is an unpublished fork here, but another volume in the store; discard the fork without `--purge`"
+        );
+        return Err(RequestError::new(ControlErrorKind::Conflict, text));
+    }
     // The log's volume with this name may be a successor of the requested one.
     let is_unsure = how.volume.is_some() && pending.is_none();
     // After a partial loss of the log, only the root can reveal missing writes, and it is not checked once the volume

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use blockcache::{CacheError, Epoch, FORKS_MAX, Id, LocalVolume, NewFork};
 use glidefs_nbd::device::ConnectError;
-use glidefs_volume::{Fork, ForkView, RootView, VolumeError};
+use glidefs_volume::{Fork, ForkView, RootView, VolumeError, VolumeState};
 use world::World;
 
 use super::answer::{Answer, drain, ids_of_request};
@@ -91,7 +91,7 @@ pub(super) async fn fork<W: World>(
     let bucket = context.lazy_bucket.bucket().await.map_err(failed)?;
     if wanted.request_id.is_some() {
         // The store may create the fork even if its response is lost.
-        context.lineage.sent(id);
+        context.lineage.sent(id, context.world.now());
     }
     if let Some(parent) = registry.owned_volume(name) {
         parent.expect_fork(&fork);
@@ -162,7 +162,9 @@ async fn made_of<W: World>(
 /// Whether another local volume with this name would hide the fork from this node's clients. Remnants of a purged
 /// volume do not count.
 fn is_taken<W: World>(registry: &Registry<W>, name: &str, id: Id) -> bool {
-    let stays = |local: &LocalVolume| local.attached || local.last > local.published;
+    let stays = |local: &LocalVolume| {
+        local.attached || local.last > local.published || local.base.is_some()
+    };
     let mut known = registry.context().cache.volumes_named(name).into_iter();
     known.any(|local| local.id != id && stays(&local))
 }
@@ -230,6 +232,10 @@ async fn fork_live<W: World>(
         return Ok(Some(local_document(name, &made, false)));
     }
     not_pending(registry, name)?;
+    if wanted.request_id.is_some() && Box::pin(may_be_retry(registry, name, &wanted.name, id)).await
+    {
+        return Ok(None);
+    }
     let parent = registry.get(name).filter(|it| it.role() == Role::ReadWrite);
     let Some(parent) = parent.filter(|it| may_be_live(registry, it)) else {
         return Ok(None);
@@ -269,7 +275,7 @@ async fn fork_live<W: World>(
     // The fork now exists even if this response is lost. If it is later published and removed from this node, a retry
     // must look for it in the store.
     if wanted.request_id.is_some() {
-        context.lineage.sent(id);
+        context.lineage.sent(id, context.world.now());
     }
     let opened = registry.opened(&mut door, &wanted.name, OpenOptions::default());
     Box::pin(opened).await.map_err(refusal)?;
@@ -284,6 +290,19 @@ async fn fork_live<W: World>(
     }))
 }
 
+/// Whether the store may have the fork of an earlier request that this process does not remember. Asks the store only if
+/// there can be such a request.
+async fn may_be_retry<W: World>(registry: &Registry<W>, parent: &str, name: &str, id: Id) -> bool {
+    let context = registry.context();
+    let parent = registry.get(parent).and_then(|it| it.local_state());
+    if parent.is_none_or(|it| context.lineage.knows_requests(it.id, context.world.now())) {
+        return false;
+    }
+    let root = async { context.lazy_bucket.bucket().await?.root(name).await };
+    let is_free = |it: RootView| it.state == VolumeState::Deleted && it.volume != id;
+    !root.await.is_ok_and(|it| it.is_none_or(is_free))
+}
+
 /// Whether the log can hold the fork's cut throughout a store outage. Never true for a group member: recovered writes
 /// whose order is unknown must go into a single cut, and a fork point among them would block the group's cuts forever.
 fn may_be_live<W: World>(registry: &Registry<W>, parent: &Export<W>) -> bool {
@@ -295,17 +314,16 @@ fn may_be_live<W: World>(registry: &Registry<W>, parent: &Export<W>) -> bool {
     let Some(state) = parent.local_state() else {
         return false;
     };
-    let volume = parent.frames().volume();
-    // A volume that was resumed alone during an outage may have group members that the log could not resume.
-    if volume.is_none() && registry.context().cache.together_with(state.id).len() > 1 {
+    // After a restart during an outage, it is unknown whether the root has room for the fork's snapshot.
+    let Some(volume) = parent.frames().volume() else {
         return false;
-    }
+    };
     let most = registry.context().config.sync.cut_extents_max;
     let records = usize::try_from(state.last.0.saturating_sub(state.published.0));
     let noted = state.forks.iter().filter(|fork| !fork.is_carried).count();
     records.is_ok_and(|records| records <= most)
         && state.forks.len() < FORKS_MAX
-        && volume.is_none_or(|volume| volume.has_room_for_fork(noted))
+        && volume.has_room_for_fork(noted)
 }
 
 fn local_document(parent: &str, fork: &LocalVolume, published: bool) -> ForkDocument {

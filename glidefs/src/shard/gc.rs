@@ -169,21 +169,23 @@ async fn gc_of<W: World>(
     let mut tidied = MaintenanceReport::default();
     let mut flattened = None;
     if owns && flattens {
-        flattened = Some(Box::pin(flatten(registry, export, &volume)).await?);
+        flattened = Some(Box::pin(flatten(registry, export, &volume, 0)).await?);
     }
     if owns && deletes == Deletes::Really {
-        volume.forget_pins();
-        let defragmented = Box::pin(defragment(registry, export, &volume, options)).await?;
-        tidied = Box::pin(repack(registry, export, &volume)).await?;
-        tidied.repacked.moved_bytes += defragmented;
+        let released;
+        (tidied, released) = Box::pin(free_space(registry, export, &volume, options)).await?;
+        flattened = flattened.or(released);
     }
-    let failed = |error: VolumeError| volume_failure(&error);
     let collected = match owns {
-        true => Box::pin(volume.collect(&tidy, deletes))
+        true => Box::pin(volume.collect_thoroughly(&tidy, deletes))
             .await
             .map_err(failed)?,
         false => Collected::default(),
     };
+    if owns && deletes == Deletes::Really {
+        // This only drops the deleted objects from the ledger, which the next publish does too.
+        publish_edits(export, &volume).await.ok();
+    }
     let swept = Box::pin(volume.sweep(Scope::All, deletes)).await;
     let swept = swept.map_err(failed)?;
     if deletes == Deletes::Really {
@@ -211,6 +213,103 @@ async fn gc_of<W: World>(
         live_bytes: totals.live_bytes,
         note,
     })
+}
+
+/// Copies data where that frees space. Also returns the result of flattening the ancestors that waste some.
+async fn free_space<W: World>(
+    registry: &Registry<W>,
+    export: &Export<W>,
+    volume: &Volume<W>,
+    options: GcWish,
+) -> Answer<(MaintenanceReport, Option<Flattened>)> {
+    let tidy = registry.context().config.sync.tidy.thorough();
+    volume.forget_pins();
+    // First, because the rest needs space in the store.
+    let early = Box::pin(collect_before_copying(export, volume, &tidy)).await?;
+    let keep = match options.flattens {
+        true => None,
+        false => Box::pin(volume.select_wasteful_ancestors())
+            .await
+            .map_err(failed)?,
+    };
+    // Before the others, which would copy for the current data alone.
+    let shared = Box::pin(repack_snapshots(registry, export, volume)).await?;
+    let defragmented = Box::pin(defragment(registry, export, volume, options)).await?;
+    let mut report = Box::pin(repack(registry, export, volume)).await?;
+    report.repacked.moved_bytes += defragmented;
+    add_up(&mut report, &early);
+    add_up(&mut report, &shared);
+    // An earlier run may have left an ancestor to snapshots that have expired since.
+    let is_left = !options.flattens && volume.ancestors().len() > volume.chain();
+    let flattened = match keep.or(is_left.then(|| volume.chain())) {
+        Some(keep) => Some(Box::pin(flatten(registry, export, volume, keep)).await?),
+        None => None,
+    };
+    Ok((report, flattened))
+}
+
+async fn collect_before_copying<W: World>(
+    export: &Export<W>,
+    volume: &Volume<W>,
+    tidy: &MaintenanceConfig,
+) -> Answer<MaintenanceReport> {
+    let mut report = MaintenanceReport::default();
+    if volume.totals().dead_objects > 0 {
+        // After a restart, only a publish proves that this node may delete.
+        carry(export).await?;
+        let collected = Box::pin(volume.collect_thoroughly(tidy, Deletes::Really)).await;
+        report.collected = collected.map_err(|error| volume_failure(&error))?;
+        crate::sync::count(export, &report);
+    }
+    Ok(report)
+}
+
+/// Repacks the segments that snapshots hold, together with the snapshots' maps.
+async fn repack_snapshots<W: World>(
+    registry: &Registry<W>,
+    export: &Export<W>,
+    volume: &Volume<W>,
+) -> Answer<MaintenanceReport> {
+    let (context, mut all) = (registry.context(), MaintenanceReport::default());
+    if volume.snapshots().is_empty() {
+        return Ok(all);
+    }
+    let merges_only = MaintenanceConfig {
+        waste_bytes: u64::MAX,
+        ..context.config.sync.tidy.thorough()
+    };
+    for pass in 0..PASSES_MAX {
+        publish_edits(export, volume).await?;
+        let _turn = context.tidying.acquire().await;
+        may_go_on(registry, export)?;
+        let mut report = MaintenanceReport::default();
+        if pass == 0 {
+            // The ledger has the segments of the tail only once that is folded.
+            report = Box::pin(volume.tidy_in_turn(&merges_only))
+                .await
+                .map_err(failed)?;
+        } else {
+            report.repacked = match Box::pin(volume.repack_snapshots()).await {
+                // A snapshot may have been deleted meanwhile, and a damaged one must not stop the rest of the run.
+                Err(error) if error.is_unreadable() => {
+                    tracing::warn!(export = export.name(), %error, "the snapshots were not repacked");
+                    break;
+                }
+                repacked => repacked.map_err(failed)?,
+            };
+        }
+        crate::sync::count(export, &report);
+        add_up(&mut all, &report);
+        if pass > 0 && !report.repacked.goes_on {
+            break;
+        }
+    }
+    publish_edits(export, volume).await.map(|()| all)
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn failed(error: VolumeError) -> RequestError {
+    volume_failure(&error)
 }
 
 /// The note on a dry run, which does not merge the map.
@@ -307,17 +406,18 @@ async fn repack<W: World>(
     Ok(all)
 }
 
-/// Copies the data that the export shares with its ancestors until it references none of them.
+/// Copies the data that the export shares with its ancestors until it references only `keep` of them.
 async fn flatten<W: World>(
     registry: &Registry<W>,
     export: &Export<W>,
     volume: &Volume<W>,
+    keep: usize,
 ) -> Answer<Flattened> {
     let tidy = registry.context().config.sync.tidy.thorough();
     let mut moved_bytes = 0;
     loop {
         may_go_on(registry, export)?;
-        let pass = Box::pin(volume.flatten(0, &tidy)).await;
+        let pass = Box::pin(volume.flatten(keep, &tidy)).await;
         let pass = pass.map_err(|error| volume_failure(&error))?;
         moved_bytes += pass.moved_bytes;
         export.count(|io| io.flattened_bytes += pass.moved_bytes);

@@ -126,7 +126,13 @@ fn bury<W: World>(
         let failure = match buried {
             Ok(all) => {
                 is_held = is_held_of(&all, &name);
-                operations.purged(&id, all.into_iter().map(document).collect());
+                let mut documents = Vec::from_iter(all.into_iter().map(document));
+                if let Some(own) = documents.iter_mut().find(|it| is_held && it.export == name) {
+                    let held = async { Box::pin(bucket.open_volume(&name)).await?.stored_bytes().await };
+                    own.stored_bytes = Box::pin(held).await.unwrap_or(0);
+                    own.held_bytes = own.stored_bytes;
+                }
+                operations.purged(&id, documents);
                 None
             }
             Err(error) => Some(volume_failure(&error).reworded(|_| { format!(
@@ -159,7 +165,7 @@ async fn let_go<W: World>(context: &ShardContext<W>, bucket: &Bucket<W>, name: &
             return false;
         }
         wait = HELD_WAIT_MAX.min(2 * wait);
-        match Box::pin(bucket.bury(name, &|_| {})).await {
+        match Box::pin(bucket.bury_unless_shared(name)).await {
             Ok(all) if is_held_of(&all, name) => {}
             Ok(all) => {
                 let objects: u64 = all.iter().map(|it| it.deleted_objects).sum();
@@ -245,10 +251,10 @@ fn log_failed(error: &CacheError) -> RequestError {
     RequestError::new(ControlErrorKind::Failed, error.to_string())
 }
 
-fn document(purged: Purged) -> CollectedDocument {
+pub(super) fn document(purged: Purged) -> CollectedDocument {
     let note = purged.held_by.map(|by| {
         format!(
-            "its data is kept while it is needed by {by}; this server checks at least once an hour and deletes the data once it is unreferenced"
+            "it is purged, but some data is kept while it is needed by {by}; `glidefs gc usage {}` shows how much", purged.name
         )
     });
     CollectedDocument {

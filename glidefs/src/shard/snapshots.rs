@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use blockcache::Id;
+use blockcache::{Id, Seq};
 use glidefs_volume::{
     Members, SNAPSHOTS_MAX, SnapshotChange, SnapshotView, Volume, VolumeError, is_of_fork,
 };
@@ -307,7 +307,10 @@ async fn carry_out<W: World>(
         let target = export.local_state().map(|local| local.last);
         let target = target.unwrap_or_default();
         let mut each = changes.iter();
-        let fits = each.all(|it| export.orders.snapshot(target, it.clone()));
+        let fits = each.all(|it| match it {
+            SnapshotChange::Take { .. } => export.orders.snapshot(target, it.clone()),
+            SnapshotChange::Drop { .. } => export.orders.snapshot(Seq::default(), it.clone()),
+        });
         (export, export.orders.failures(), fits)
     });
     let orders: Vec<_> = orders.collect();
@@ -424,7 +427,7 @@ mod tests {
             id: Id([u8::try_from(day).expect("small"); 16]),
             name: format!("day-{day}"),
             size_bytes: 1,
-            cut: blockcache::Seq(day),
+            cut: Seq(day),
             cut_epoch: blockcache::Epoch(1),
             taken: UnixTime(day * 86_400_000),
         };

@@ -1,7 +1,7 @@
 //! Reports what keeps a volume's space, and reclaims that of the volumes that no node has open.
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use glidefs_volume::{Deletes, MaintenanceReport, Volume, VolumeError, VolumeState};
+use glidefs_volume::{Bucket, Deletes, MaintenanceReport, Volume, VolumeError, VolumeState};
 use world::World;
 
 use super::answer::Answer;
@@ -30,6 +30,9 @@ async fn measure<W: World>(
         return Ok(None);
     };
     let space = Box::pin(volume.space()).await?;
+    if volume.root().state == VolumeState::Deleted && space.stored_bytes == 0 {
+        return Ok(None);
+    }
     let old_bytes = space.shared_bytes
         + space.unheld_bytes
         + space
@@ -55,10 +58,19 @@ async fn measure<W: World>(
         .map(|(name, held_bytes)| HolderDocument::new(name, held_bytes, 0))
         .collect();
     document.forks = forks.buffered(EXPORTS_MAX).try_collect().await?;
+    for name in volume.ancestors() {
+        let ancestor = current(registry, &name).await?;
+        if let Some(purged) = ancestor.filter(|it| it.root().state == VolumeState::Deleted) {
+            let own_bytes = purged.stored_bytes().await?;
+            document
+                .purged_ancestors
+                .push(HolderDocument::new(name, 0, own_bytes));
+        }
+    }
     Ok(Some(document))
 }
 
-/// `None` if the volume does not exist.
+/// `None` if the name has no root.
 async fn current<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -69,7 +81,7 @@ async fn current<W: World>(
     let bucket = registry.context().lazy_bucket.bucket().await?;
     match Box::pin(bucket.open_volume(name)).await {
         Err(VolumeError::Vanished { .. }) => Ok(None),
-        volume => Ok(Some(volume?).filter(|it| it.root().state != VolumeState::Deleted)),
+        volume => volume.map(Some),
     }
 }
 
@@ -80,10 +92,18 @@ pub(super) async fn reclaim_all<W: World>(
     deletes: Deletes,
 ) -> Answer<()> {
     let context = registry.context();
-    let names = Box::pin(async { context.lazy_bucket.bucket().await?.names().await }).await;
-    let mut names = names.map_err(|error| {
+    let found = async {
+        context
+            .lazy_bucket
+            .bucket()
+            .await?
+            .volumes_after("", usize::MAX)
+            .await
+    };
+    let found = Box::pin(found).await.map_err(|error| {
         volume_failure(&error).reworded(|_| format!("cannot list the detached volumes: {error}"))
     })?;
+    let mut names = Vec::from_iter(found.iter().map(|it| it.name.to_string()));
     names.retain(|name| {
         registry
             .get(name)
@@ -114,6 +134,12 @@ async fn reclaim<W: World>(
     name: &str,
     deletes: Deletes,
 ) -> Result<Option<CollectedDocument>, VolumeError> {
+    let bucket = context.lazy_bucket.bucket().await?;
+    match bucket.root(name).await?.map(|it| it.state) {
+        Some(VolumeState::Deleted) => return Box::pin(finish_purge(&bucket, name, deletes)).await,
+        Some(VolumeState::Detached) => {}
+        _ => return Ok(None),
+    }
     let outcome = match deletes {
         Deletes::Really => Box::pin(reclaim_detached(context, name)).await?,
         Deletes::Not => Box::pin(find_garbage(context, name))
@@ -138,4 +164,32 @@ async fn reclaim<W: World>(
             ..CollectedDocument::default()
         }
     }))
+}
+
+/// Continues the purge of a volume that forks have held, or that an interrupted server or an older release has left.
+async fn finish_purge<W: World>(
+    bucket: &Bucket<W>,
+    name: &str,
+    deletes: Deletes,
+) -> Result<Option<CollectedDocument>, VolumeError> {
+    let mut document = CollectedDocument {
+        export: name.to_owned(),
+        ..CollectedDocument::default()
+    };
+    if deletes == Deletes::Really {
+        let all = Box::pin(bucket.bury(name, &|_| {})).await?;
+        let own = all.into_iter().find(|it| it.name == name);
+        document = own.map_or(document, super::purge::document);
+        if document.note.is_none() {
+            return Ok((document.deleted_objects > 0).then_some(document));
+        }
+    }
+    let volume = Box::pin(bucket.open_volume(name)).await?;
+    document.stored_bytes = volume.stored_bytes().await?;
+    document.held_bytes = document.stored_bytes;
+    if deletes == Deletes::Not && document.stored_bytes > 0 {
+        document.deleted_bytes = Box::pin(volume.space()).await?.unheld_bytes;
+        document.held_bytes = document.stored_bytes.saturating_sub(document.deleted_bytes);
+    }
+    Ok((document.stored_bytes > 0).then_some(document))
 }

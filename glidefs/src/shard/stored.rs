@@ -20,8 +20,8 @@ const PAGE_MAX: usize = 200;
 /// Concurrent root reads.
 const READS_MAX: usize = 16;
 
-/// The volumes after the name `after`, in key order. `here` holds this node's volumes. Purged volumes are listed as
-/// `deleted`, because skipping them would make the cost of a page unbounded.
+/// The volumes after the name `after`, in key order. `here` holds this node's volumes. A purged volume is listed as
+/// `deleted` until its purge is complete.
 pub(super) async fn list_stored<W: World>(
     registry: &Registry<W>,
     here: Vec<ExportDocument>,
@@ -34,7 +34,7 @@ pub(super) async fn list_stored<W: World>(
         .bucket()
         .await
         .map_err(failed)?;
-    let stored = Box::pin(bucket.names_after(after, PAGE_MAX)).await;
+    let stored = Box::pin(bucket.volumes_after(after, PAGE_MAX)).await;
     let stored = stored.map_err(failed)?.into_iter();
     let stored = stored.map(|found| found.name.to_string()).collect();
     let page = page(here, stored, after);

@@ -36,6 +36,8 @@ pub(crate) struct Attempt<W: World> {
     parts: Vec<Part<W>>,
     /// The nonce may have reached the store, so it is now bound to these cuts.
     is_sent: Cell<bool>,
+    /// It leaves the unpublished writes to the next attempt.
+    pub(super) defers_writes: bool,
     _extents: Reservation,
 }
 
@@ -71,7 +73,14 @@ impl<W: World> Attempt<W> {
     pub(super) fn is_replaceable(&self, kept: &Kept, error: &SyncError) -> bool {
         let has_news = self.uploaded_count() > kept.uploaded_count();
         let is_due = !has_news || kept.replacements < REPLACEMENTS_MAX || error.is_of_the_content();
-        is_due && !self.is_sent.get() && self.state == VolumeState::Open
+        is_due && !self.is_sent.get() && self.state == VolumeState::Open && !self.defers_writes
+    }
+
+    /// Whether it failed to upload its writes, and may give way to an attempt without them.
+    pub(super) fn is_deferrable(&self) -> bool {
+        !self.is_sent.get()
+            && self.state == VolumeState::Open
+            && !self.parts.iter().all(Part::is_uploaded)
     }
 
     fn uploaded_count(&self) -> usize {
@@ -212,8 +221,46 @@ impl<W: World> Syncer<W> {
             state,
             parts,
             is_sent: Cell::new(false),
+            defers_writes: false,
             _extents: extents,
         }))
+    }
+
+    /// Begins an update that has all requests except those that need the unpublished writes. It works in a full store.
+    pub(super) async fn begin_without_writes(&self) -> Result<Attempt<W>, SyncError> {
+        let level = self.journal().map(Journal::nonce_level).unwrap_or_default();
+        let nonce = journal::nonce(&self.context.world, level);
+        let (intent, locals) = (self.intent(nonce), self.locals());
+        let seqs = self
+            .context
+            .cache
+            .intend_without_writes(&locals, &intent)
+            .await?;
+        let mut parts = Vec::with_capacity(seqs.len());
+        for (member, seq) in self.members.iter().zip(seqs.iter().copied()) {
+            parts.push(member.part(CutPart { seq, cut: None }, None, None).await?);
+        }
+        for (part, snapshots) in parts.iter_mut().zip(self.snapshots_due(&seqs)) {
+            part.snapshots = snapshots;
+        }
+        Ok(Attempt {
+            nonce,
+            state: VolumeState::Open,
+            parts,
+            is_sent: Cell::new(false),
+            defers_writes: true,
+            _extents: self.context.cuts.reserve(0),
+        })
+    }
+
+    fn intent(&self, nonce: Id) -> NewIntent {
+        let root = self.export().root().expect("the store was reached before");
+        NewIntent {
+            nonce,
+            // All members share one root.
+            replaces: root.etag,
+            unsent: self.unsent.replace(Some(nonce)),
+        }
     }
 
     fn extents_max(&self, kept: &Kept, leaving: bool) -> usize {
@@ -248,13 +295,7 @@ impl<W: World> Syncer<W> {
         extents_max: usize,
         is_asked: bool,
     ) -> Result<Option<Vec<CutPart<W>>>, SyncError> {
-        let root = self.export().root().expect("the store was reached before");
-        let intent = NewIntent {
-            nonce,
-            // All members share one root.
-            replaces: root.etag,
-            unsent: self.unsent.replace(Some(nonce)),
-        };
+        let intent = self.intent(nonce);
         let (cache, locals) = (&self.context.cache, self.locals());
         let cuts = cache.cut_together(&locals, &intent, extents_max).await?;
         if cuts.is_some() || !is_asked {

@@ -268,6 +268,9 @@ impl<W: World> Syncer<W> {
         let owner = &self.context.owner;
         let fork = Fork::live(&base.of.name, self.export().name(), base.child, state.nonce)?;
         let bucket = self.context.lazy_bucket.bucket().await?;
+        if self.export().role() != Role::ReadWrite {
+            return Ok(Step::Waits);
+        }
         match Box::pin(bucket.bear(&fork, owner, begun)).await? {
             Born::Never(why) => Ok(Step::Lost(why)),
             Born::Orphan => Ok(Step::Orphan),

@@ -14,6 +14,7 @@ pub mod inline;
 pub mod joins;
 pub mod journal;
 pub mod lax_store;
+pub mod live_forks;
 pub mod owners;
 mod segments;
 pub mod space;

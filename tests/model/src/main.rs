@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Result, ensure};
 use clap::Parser;
 use glidefs_model::check::{Bounds, Scene, Seen, explore};
-use glidefs_model::{groups, inline, joins, journal, lax_store, owners, space};
+use glidefs_model::{groups, inline, joins, journal, lax_store, live_forks, owners, space};
 use serde_json::{Value, json};
 
 #[derive(Debug, Parser)]
@@ -83,6 +83,7 @@ fn all_models(arguments: &Arguments, rules: Rules) -> Vec<Seen> {
         model::<joins::Scene>(arguments, rules),
         model::<journal::Scene>(arguments, rules),
         model::<lax_store::Scene>(arguments, rules),
+        model::<live_forks::Scene>(arguments, rules),
     ]
     .into_iter()
     .flatten()

@@ -39,6 +39,8 @@ pub enum Actor {
     Delete,
     /// Rewrites mostly dead segments, so the same cut references new ones.
     Repack,
+    /// Replaces segments of snapshots. The collector then keeps for a snapshot only what it refers to.
+    RepackSnapshots,
     /// A forking process may crash, and cleanup may run even while it is alive.
     DyingForkers,
     Flatten,
@@ -80,6 +82,8 @@ pub enum Mistake {
     SnapshotApart,
     /// A restore leaves the restored segments on the garbage list.
     RestoreKeepsGarbage,
+    /// Rule 22: the span of a snapshot's new segment begins at the current cut, instead of the snapshot's.
+    CopyBornLate,
 }
 
 /// A configuration that is small enough to explore exhaustively.

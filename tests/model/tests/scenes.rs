@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use glidefs_model::check::{Bounds, Scene, explore};
-use glidefs_model::{groups, inline, joins, journal, lax_store, owners, space};
+use glidefs_model::{groups, inline, joins, journal, lax_store, live_forks, owners, space};
 
 const BOUNDS: Bounds = Bounds {
     threads: 2,
@@ -93,4 +93,10 @@ fn inline_segments_are_never_lost_and_every_mistake_is_found() {
 fn a_store_that_recreates_keys_is_safe_only_if_groups_are_kept() {
     holds::<lax_store::Scene>();
     finds_every_mistake::<lax_store::Scene>();
+}
+
+#[test]
+fn a_live_fork_keeps_its_cut_and_every_mistake_is_found() {
+    holds::<live_forks::Scene>();
+    finds_every_mistake::<live_forks::Scene>();
 }

@@ -17,6 +17,7 @@ use world::{Instant, World};
 
 use super::ledger::{Dead, Ledger, ObjectId, Totals};
 use super::maintenance::MaintenanceConfig;
+use super::retained::{LEDGERS_MAX, objects_of};
 use crate::format::name::object_key;
 use crate::format::root::{Root, Snapshot};
 use crate::lineage::pins::Cleans;
@@ -27,7 +28,7 @@ use crate::{Hold, Now, Volume, VolumeError, is_of_fork};
 const DELETES_MAX: usize = 8;
 /// Retained objects are rechecked on a publish after this interval, because the owner is not notified when a fork or
 /// reader goes away.
-const HELD_AGAIN: Duration = Duration::from_secs(6 * 3600);
+pub(super) const HELD_AGAIN: Duration = Duration::from_secs(6 * 3600);
 
 /// The result of one collection round.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,10 +47,28 @@ pub struct Collected {
 pub(crate) struct Round {
     /// `None` until a round completes.
     left: Option<Left<Totals>>,
-    /// The waste in segments that the last repack left in place for snapshots.
+    /// The waste in segments that the last repack left in place for snapshots and forks.
     pub(super) retained: Option<Left<u64>>,
+    pub(super) forks: super::retained::Forks,
     /// When the last round was blocked by a pin, if it was.
     pub(crate) blocked_at: Option<Instant>,
+    /// A round since the last map index may have deleted objects whose spans include a snapshot.
+    pub(crate) was_thorough: bool,
+}
+
+impl Now {
+    /// Whether the ledger lists deleted objects that a backup or scrub would look for.
+    pub(crate) fn must_forget(&self) -> bool {
+        self.round.was_thorough && !self.gone.is_empty()
+    }
+}
+
+/// What keeps dead objects.
+#[derive(Debug, Default)]
+struct Holders {
+    cuts: BTreeSet<u64>,
+    /// The objects of the snapshots that are not in `cuts`.
+    objects: BTreeSet<ObjectId>,
 }
 
 /// Garbage that was examined and kept, most likely for a snapshot or pin.
@@ -102,6 +121,24 @@ impl<W: World> Volume<W> {
         tidy: &MaintenanceConfig,
         deletes: Deletes,
     ) -> Result<Collected, VolumeError> {
+        self.collect_as(tidy, deletes, false).await
+    }
+
+    /// Like [`Self::collect`], but reads the snapshots' ledgers, so that a snapshot holds only the objects that it refers to.
+    pub async fn collect_thoroughly(
+        &self,
+        tidy: &MaintenanceConfig,
+        deletes: Deletes,
+    ) -> Result<Collected, VolumeError> {
+        self.collect_as(tidy, deletes, true).await
+    }
+
+    async fn collect_as(
+        &self,
+        tidy: &MaintenanceConfig,
+        deletes: Deletes,
+        is_thorough: bool,
+    ) -> Result<Collected, VolumeError> {
         let turn = self.inner.collecting.acquire().await;
         let _turn = turn.expect("nobody closes the semaphore");
         let Some((root, ledger)) = self.proved() else {
@@ -134,13 +171,13 @@ impl<W: World> Volume<W> {
         } else {
             held
         };
-        let mut cuts = held.cuts;
-        cuts.extend(root.snapshots.iter().map(|it| it.content.cut_seq));
+        let is_thorough = is_thorough && dead.dead_objects > 0;
+        let holders = Box::pin(self.holders_of(&root, held.cuts, is_thorough)).await?;
         let mut collected = Collected {
             blocked_by: held.blocked_by,
             ..Collected::default()
         };
-        self.collect_from(left(&ledger.recent.dead), &cuts, deletes, &mut collected)
+        self.collect_from(left(&ledger.recent.dead), &holders, deletes, &mut collected)
             .await?;
         let reader = {
             let mut state = self.inner.state.borrow_mut();
@@ -155,13 +192,44 @@ impl<W: World> Volume<W> {
             it.dead_objects > 0
         }));
         while let Some(table) = tables.try_next().await? {
-            self.collect_from(left(&table.dead), &cuts, deletes, &mut collected)
+            self.collect_from(left(&table.dead), &holders, deletes, &mut collected)
                 .await?;
         }
         if deletes == Deletes::Really && collected.blocked_by.is_none() {
             self.end_round(&root, dead, &collected);
+            self.inner.state.borrow_mut().round.was_thorough |= !holders.objects.is_empty();
         }
         Ok(collected)
+    }
+
+    /// Adds the snapshots to the pinned `cuts`.
+    async fn holders_of(
+        &self,
+        root: &Root,
+        cuts: BTreeSet<u64>,
+        is_thorough: bool,
+    ) -> Result<Holders, VolumeError> {
+        let reader = self.reader(&self.inner.state.borrow());
+        let found = futures_util::stream::iter(&root.snapshots).map(async |it| {
+            let objects = match is_thorough && !is_of_fork(&it.name) {
+                true => Box::pin(objects_of(&reader, it)).await,
+                false => Ok(None),
+            };
+            (it.content.cut_seq, objects)
+        });
+        let mut found = found.buffered(LEDGERS_MAX);
+        let mut holders = Holders {
+            cuts,
+            ..Holders::default()
+        };
+        while let Some((cut, objects)) = found.next().await {
+            match objects {
+                Ok(Some(objects)) => holders.objects.extend(objects),
+                Err(error) if !error.is_unreadable() => return Err(error),
+                Ok(None) | Err(_) => holders.cuts.extend([cut]),
+            }
+        }
+        Ok(holders)
     }
 
     /// Uses the root and totals from the start of the round, which did not examine objects that died later.
@@ -188,12 +256,12 @@ impl<W: World> Volume<W> {
     async fn collect_from(
         &self,
         left: Vec<Dead>,
-        cuts: &BTreeSet<u64>,
+        holders: &Holders,
         deletes: Deletes,
         collected: &mut Collected,
     ) -> Result<(), VolumeError> {
-        let (held, doomed): (Vec<Dead>, Vec<Dead>) =
-            left.into_iter().partition(|dead| dead.is_held(cuts));
+        let is_held = |it: &Dead| it.is_held(&holders.cuts) || holders.objects.contains(&it.id);
+        let (held, doomed): (Vec<Dead>, Vec<Dead>) = left.into_iter().partition(is_held);
         collected.held_objects += held.len() as u64;
         collected.held_bytes += held.iter().map(|dead| dead.bytes).sum::<u64>();
         if collected.blocked_by.is_some() {

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::container::{Kind, ObjectRef};
 use crate::format::extent::{Extent, ObjectName};
-use crate::format::root::TailSegment;
+use crate::format::root::{Content, Snapshot, TailSegment};
 
 /// Maximum entries stored inline in the map index, excluding replaced chunks. More spill into chunks. Small in unit
 /// tests, to exercise chunks.
@@ -110,6 +110,28 @@ pub(crate) struct Tally {
     pub(crate) born: Vec<Entry>,
     /// Reference count changes for all other objects.
     pub(crate) counts: Counts,
+    /// New objects that only the `replacements` refer to.
+    pub(crate) dead: Vec<Dead>,
+    pub(crate) replacements: Vec<Replacement>,
+}
+
+/// A snapshot's new map, which has the same contents as its `old` map and tail.
+#[derive(Clone, Debug)]
+pub(crate) struct Replacement {
+    pub(crate) snapshot: [u8; 16],
+    pub(crate) old: Content,
+    pub(crate) map: ObjectRef,
+}
+
+impl Replacement {
+    /// Does nothing if the snapshot is deleted or already replaced.
+    pub(crate) fn apply(&self, snapshots: &mut [Snapshot]) {
+        let mut all = snapshots.iter_mut();
+        if let Some(found) = all.find(|it| it.id == self.snapshot && it.content == self.old) {
+            found.content.map = Some(self.map);
+            found.content.tail.clear();
+        }
+    }
 }
 
 /// Reference count deltas by object. Ignores other volumes' objects, which this volume must not delete.
@@ -124,6 +146,8 @@ impl Tally {
         Self {
             born: Vec::new(),
             counts: Counts::new(volume),
+            dead: Vec::new(),
+            replacements: Vec::new(),
         }
     }
 
@@ -217,6 +241,18 @@ impl Dead {
             bytes: object.bytes,
             birth,
             last,
+        }
+    }
+
+    /// Stands for objects whose spans are unknown.
+    pub(crate) fn at_every_cut(bytes: u64) -> Self {
+        Self {
+            id: ObjectId::default(),
+            kind: Kind::Segment,
+            epoch: 0,
+            bytes,
+            birth: 0,
+            last: u64::MAX,
         }
     }
 
@@ -423,6 +459,7 @@ impl News {
                 birth: if entry.birth == 0 { cut } else { entry.birth },
                 ..*entry
             }));
+            table.dead.extend(&tally.dead);
             counts.extend(&tally.counts);
         }
         Self {

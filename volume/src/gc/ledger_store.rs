@@ -29,6 +29,8 @@ pub(crate) struct Change<'a> {
     pub(crate) cut: u64,
     /// Objects that were deleted in the store.
     pub(crate) gone: &'a BTreeSet<ObjectId>,
+    /// Also rewrites the chunks in which nothing else changes, to drop those.
+    pub(crate) forgets_all: bool,
 }
 
 /// Applies a change to the ledger, uploading chunks as needed.
@@ -43,6 +45,7 @@ pub(crate) async fn keep<W: World>(
         last,
         cut,
         gone,
+        forgets_all,
     } = change;
     let mut books = Books {
         recent: ledger.recent.clone(),
@@ -69,7 +72,9 @@ pub(crate) async fn keep<W: World>(
             true => books.recent.take_range(&chunk.first, next),
             false => Table::default(),
         };
-        if counts.is_empty() && news.len() == 0 {
+        let first_gone = gone.range(chunk.first..).next().filter(|_| forgets_all);
+        let forgets = first_gone.is_some_and(|id| next.is_none_or(|next| id < next));
+        if counts.is_empty() && news.len() == 0 && !forgets {
             books.chunks.push(*chunk);
             continue;
         }
@@ -199,6 +204,7 @@ pub(crate) async fn begin<W: World>(
         last: cut,
         cut,
         gone: &BTreeSet::new(),
+        forgets_all: false,
     };
     Ok(keep(reader, maker, &empty, change).await?.ledger)
 }

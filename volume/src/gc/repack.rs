@@ -27,6 +27,7 @@ use super::ledger::{Entry, Ledger, ObjectId};
 use super::ledger_store::tables;
 use super::maintenance::MaintenanceConfig;
 use super::retained;
+use super::victim_scan::scan;
 use crate::format::container::Kind;
 use crate::format::extent::{Extent, FRAME_PAGES_MAX, ObjectName};
 use crate::format::root::{Snapshot, TailSegment};
@@ -80,7 +81,7 @@ pub(crate) struct Moved {
 struct Victims {
     segments: Vec<Entry>,
     parts: BTreeSet<ObjectId>,
-    /// The waste in segments that stay in place for snapshots.
+    /// The waste in segments that stay in place for snapshots and forks.
     retained_bytes: u64,
     /// Enough waste remains for another pass.
     goes_on: bool,
@@ -110,7 +111,11 @@ impl<W: World> Volume<W> {
         let Some(_taken) = self.inner.aside.take(&runs) else {
             return Ok(Repacked::default());
         };
-        let held_until = self.inner.held_until.get();
+        let held_until = self
+            .inner
+            .held_until
+            .get()
+            .max(Box::pin(self.forked_until()).await?);
         let victims = Box::pin(choose(&reader, &ledger, tidy, held_until, &snapshots)).await?;
         let now = self.inner.bucket.world().now();
         self.inner.state.borrow_mut().round.retained =
@@ -144,6 +149,19 @@ impl<W: World> Volume<W> {
         })
     }
 
+    /// The newest cut that a lasting fork holds.
+    async fn forked_until(&self) -> Result<Option<u64>, VolumeError> {
+        let (bucket, volume) = (&self.inner.bucket, self.root().volume);
+        let held =
+            match Box::pin(bucket.held(&self.inner.name, volume, &self.inner.pins, None)).await {
+                // A damaged pin must not stop maintenance.
+                Err(error) if error.is_unreadable() => return Ok(None),
+                held => held?,
+            };
+        let forks = &mut self.inner.state.borrow_mut().round.forks;
+        Ok(forks.newest_lasting(&(&held.cuts - &held.read_cuts), bucket.world().now()))
+    }
+
     /// Copies the extents' data into new segments. Returns partial progress on failure, or every attempt would leak its
     /// uploads.
     pub(crate) async fn moved(&self, reader: &Reader<W>, left: Vec<Extent>) -> Moved {
@@ -157,21 +175,13 @@ impl<W: World> Volume<W> {
     async fn move_all(
         &self,
         reader: &Reader<W>,
-        mut left: Vec<Extent>,
+        left: Vec<Extent>,
         moved: &mut Moved,
     ) -> Result<(), VolumeError> {
         let sources = sources(&left);
         // Skip unreadable data, so that it does not block the rest.
         let mut unreadable = None;
-        let mut rest = &sources[..];
-        while !rest.is_empty() {
-            let (group, next) = rest.split_at(group_len(rest));
-            rest = next;
-            let names: BTreeSet<ObjectName> = group.iter().map(|(name, _)| *name).collect();
-            let in_group = |extent: &mut Extent| matches!(&extent.spot, Some(it) if names.contains(&it.segment));
-            let extents: Vec<Extent> = left.extract_if(.., in_group).collect();
-            // Free memory for the moved extents.
-            left.shrink_to_fit();
+        for (group, extents) in batches(&sources, left) {
             let bodies = Box::pin(bodies(reader, group, &mut unreadable)).await?;
             for chunk in segments(&extents) {
                 let frames = Box::pin(read(reader, &bodies, chunk, &mut unreadable)).await?;
@@ -215,14 +225,16 @@ async fn choose<W: World>(
     while let Some(table) = tables.next().await {
         add(&table?.live);
     }
-    victims
+    let forked = victims
         .segments
-        .retain(|it| held_until.is_none_or(|cut| it.birth > cut));
+        .extract_if(.., |it| held_until.is_some_and(|cut| it.birth <= cut));
+    let forked = Vec::from_iter(forked);
     let retained = retained::among(reader, snapshots, &victims.segments).await?;
     let retained = victims
         .segments
         .extract_if(.., |it| retained.contains(&it.id));
     victims.retained_bytes = retained
+        .chain(forked)
         .map(|it| it.bytes.saturating_sub(it.live_bytes()))
         .sum();
     let share =
@@ -249,26 +261,6 @@ async fn choose<W: World>(
     let left = waste_bytes.saturating_sub(freed);
     victims.goes_on = enough.is_some() && tidy.is_waste(left, &totals);
     Ok(victims)
-}
-
-/// The victims' live extents, in address order.
-async fn scan<W: World>(
-    reader: &Reader<W>,
-    runs: &[Rc<Run>],
-    victims: &[Entry],
-) -> Result<Vec<Extent>, VolumeError> {
-    let ids: BTreeSet<ObjectId> = victims.iter().map(|victim| victim.id).collect();
-    let own = reader.volumes.own();
-    let mut left = Vec::new();
-    let collects = |extent: &Extent| {
-        let segment = extent.spot.map(|spot| spot.segment);
-        if segment.is_some_and(|it| it.volume == own && ids.contains(&it.id.0)) {
-            left.push(*extent);
-        }
-        ControlFlow::Continue(())
-    };
-    walk(reader, runs, 0, collects).await?;
-    Ok(left)
 }
 
 /// Visits the merged extents of `runs` in address order, from page `from` until `visit` breaks.
@@ -314,6 +306,23 @@ fn sources(left: &[Extent]) -> Vec<Source> {
         *span = span.start.min(spot.offset)..span.end.max(end);
     }
     spans.into_iter().collect()
+}
+
+/// Divides the sorted sources into batches, each with its extents in their original order.
+fn batches(sources: &[Source], left: Vec<Extent>) -> Vec<(&[Source], Vec<Extent>)> {
+    let (mut batches, mut rest) = (Vec::new(), sources);
+    while !rest.is_empty() {
+        let group;
+        (group, rest) = rest.split_at(group_len(rest));
+        batches.push((group, Vec::new()));
+    }
+    for extent in left {
+        if let Some(spot) = extent.spot {
+            let after = batches.partition_point(|(group, _)| group[0].0 <= spot.segment);
+            batches[after - 1].1.push(extent);
+        }
+    }
+    batches
 }
 
 /// The number of sources in the next batch, at least one.

@@ -1,4 +1,4 @@
-//! Finds the segments that repacking would only store twice, because a snapshot reads most of them.
+//! Finds the segments that repacking would only store twice, because a snapshot or fork keeps them.
 //!
 //! A snapshot keeps a segment whole. Copying the segment's live data pays only for the part that no snapshot reads: that
 //! part is freed once the present snapshots have expired, because later ones refer to the copy.
@@ -6,19 +6,38 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt};
-use world::World;
+use world::{Instant, World};
 
+use super::collect::HELD_AGAIN;
 use super::ledger::{Entry, ObjectId};
-use super::ledger_store::entries;
+use super::ledger_store::{entries, load_all};
 use crate::VolumeError;
-use crate::format::root::Snapshot;
+use crate::format::root::{Snapshot, TailSegment};
 use crate::store::bucket::load_map;
 use crate::store::reader::Reader;
 
 /// A segment stays in place if its oldest snapshot reads more of it. This bounds its amplification at 1.25.
 const READ_PERCENT_MAX: u64 = 80;
 /// Snapshots whose ledgers are in memory at a time.
-const LEDGERS_MAX: usize = 4;
+pub(super) const LEDGERS_MAX: usize = 4;
+
+/// The cuts that forks have pinned, each with the time from which its fork counts as lasting.
+#[derive(Debug, Default)]
+pub(super) struct Forks(BTreeMap<u64, Instant>);
+
+impl Forks {
+    /// The newest of the pinned `cuts` whose segments stay in place. A volume that is forked all the time would never be
+    /// repacked, so forks that follow one that has ended must first prove to last.
+    pub(super) fn newest_lasting(&mut self, cuts: &BTreeSet<u64>, now: Instant) -> Option<u64> {
+        let has_ended = self.0.extract_if(.., |cut, _| !cuts.contains(cut)).count() > 0;
+        let is_unproved = has_ended || self.0.values().any(|it| *it > now);
+        let from = if is_unproved { now + HELD_AGAIN } else { now };
+        for cut in cuts {
+            self.0.entry(*cut).or_insert(from);
+        }
+        self.0.iter().rfind(|it| *it.1 <= now).map(|it| *it.0)
+    }
+}
 
 /// Those of `segments` that should stay in place.
 pub(super) async fn among<W: World>(
@@ -66,5 +85,39 @@ async fn ledger_of<W: World>(
     match table.await {
         Err(error) if error.is_unreadable() => Ok(Vec::new()),
         table => Ok(table?.live),
+    }
+}
+
+/// All of the volume's own objects that the snapshot refers to. `None` if its ledger may omit some.
+pub(super) async fn objects_of<W: World>(
+    reader: &Reader<W>,
+    snapshot: &Snapshot,
+) -> Result<Option<Vec<ObjectId>>, VolumeError> {
+    let content = &snapshot.content;
+    let ledger = load_map(reader, content.map.as_ref()).await?.ledger;
+    if ledger.has_gaps {
+        return Ok(None);
+    }
+    let live = load_all(reader, &ledger).await?.live;
+    let mut objects = Vec::from_iter(live.iter().map(|it| it.id));
+    objects.extend(ledger.chunks.iter().map(|it| it.object.id));
+    objects.extend(content.tail.iter().map(TailSegment::id));
+    objects.extend(content.map.map(|it| it.id));
+    Ok(Some(objects))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_lived_forks_do_not_prevent_repacking_for_ever() {
+        let (mut forks, start) = (Forks::default(), Instant::default());
+        let mut newest =
+            |cuts: &[u64], now| forks.newest_lasting(&cuts.iter().copied().collect(), now);
+        assert_eq!(newest(&[1, 5], start), Some(5));
+        assert_eq!(newest(&[1, 9], start), Some(1));
+        assert_eq!(newest(&[1, 9, 12], start + HELD_AGAIN / 2), Some(1));
+        assert_eq!(newest(&[1, 9, 12], start + HELD_AGAIN), Some(9));
     }
 }

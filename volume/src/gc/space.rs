@@ -5,11 +5,13 @@ use std::ops::ControlFlow;
 
 use world::World;
 
-use super::ledger::{Dead, ObjectId};
+use super::ledger::Dead;
 use super::ledger_store::entries;
 use super::repack::walk;
 use crate::format::container::{Kind, TRAILER_BYTES};
+use crate::format::extent::{ObjectName, Spot};
 use crate::lineage::pins::PinCache;
+use crate::lineage::restore::ended;
 use crate::map::lookup::gaps;
 use crate::{Extent, Volume, VolumeError};
 
@@ -41,6 +43,9 @@ impl<W: World> Volume<W> {
     /// Reads the map, the ledger and the pins, and lists the objects. Works on any node.
     pub async fn space(&self) -> Result<Space, VolumeError> {
         let volume = self.frozen();
+        if volume.root().state == crate::VolumeState::Deleted {
+            return Box::pin(volume.space_of_purged()).await;
+        }
         let (root, ledger, reader) = {
             let state = volume.inner.state.borrow();
             (
@@ -52,7 +57,7 @@ impl<W: World> Volume<W> {
         let (holders, stored, live, table) = Box::pin(futures_util::future::try_join4(
             volume.holders(),
             volume.stored_objects(),
-            volume.live_bytes(),
+            volume.live_bytes(|it| it.id.0),
             entries(&reader, &ledger),
         ))
         .await?;
@@ -92,6 +97,41 @@ impl<W: World> Volume<W> {
         Ok(space)
     }
 
+    /// A purged volume has no current contents. What its ledger does not list counts as shared while anything holds it.
+    async fn space_of_purged(&self) -> Result<Space, VolumeError> {
+        let (last, reader) = {
+            let state = self.inner.state.borrow();
+            (
+                state.stored.root.last_state().map(Box::new),
+                self.reader(&state),
+            )
+        };
+        let (holders, mut stored) = (self.holders().await?, self.stored_objects().await?);
+        let mut space = Space {
+            stored_bytes: stored.values().sum(),
+            ..Space::default()
+        };
+        holders
+            .iter()
+            .for_each(|(_, holder)| space.charge(holder, 0));
+        if let Some(last) = last.filter(|_| !holders.is_empty()) {
+            for dead in Box::pin(ended(&reader, &last)).await?.0 {
+                if stored.remove(&dead.id).is_some() {
+                    space.add(&dead, &holders);
+                }
+            }
+        }
+        space.add(&Dead::at_every_cut(stored.values().sum()), &holders);
+        Ok(space)
+    }
+
+    /// The names of the volumes whose objects this one or its snapshots may read.
+    pub fn ancestors(&self) -> Vec<String> {
+        let state = self.inner.state.borrow();
+        let ancestors = state.stored.root.volumes[1..].iter();
+        ancestors.map(|it| it.name.clone()).collect()
+    }
+
     /// The size of the volume's own objects, from a listing.
     pub async fn stored_bytes(&self) -> Result<u64, VolumeError> {
         Ok(self.stored_objects().await?.values().sum())
@@ -119,7 +159,7 @@ impl<W: World> Volume<W> {
         let snapshots = state
             .stored
             .root
-            .snapshots
+            .readable_snapshots()
             .iter()
             .map(|it| (it.content.cut_seq, Holder::Snapshot(it.name.clone())));
         let mut holders: Vec<_> = snapshots.chain(pins).collect();
@@ -127,8 +167,24 @@ impl<W: World> Volume<W> {
         Ok(holders)
     }
 
-    /// The stored size of the current data in each segment. The ledger knows it only after a full merge.
-    async fn live_bytes(&self) -> Result<BTreeMap<ObjectId, u64>, VolumeError> {
+    /// The stored size of the current data by the `key` of its segment. The ledger knows it only after a full merge.
+    pub(super) async fn live_bytes<K: Ord>(
+        &self,
+        key: fn(ObjectName) -> K,
+    ) -> Result<BTreeMap<K, u64>, VolumeError> {
+        let mut live = BTreeMap::new();
+        self.visit_data(|extent, spot| {
+            *live.entry(key(spot.segment)).or_default() += stored_bytes_of(extent, spot);
+        })
+        .await?;
+        Ok(live)
+    }
+
+    /// Visits the extents that a read would fetch: those of the tail, and then those of the runs.
+    pub(super) async fn visit_data(
+        &self,
+        mut visit: impl FnMut(&Extent, &Spot),
+    ) -> Result<(), VolumeError> {
         let (reader, runs, tail) = {
             let state = self.inner.state.borrow();
             (
@@ -137,23 +193,21 @@ impl<W: World> Volume<W> {
                 state.tail.clone(),
             )
         };
-        let mut live = BTreeMap::new();
-        let mut count = |extent: &Extent, pages: u64| {
-            if let Some(spot) = extent.spot {
-                *live.entry(spot.segment.id.0).or_default() +=
-                    (u64::from(spot.stored) + ROW_BYTES) * pages / u64::from(spot.frame_pages);
-            }
-        };
-        tail.since(0).for_each(|it| count(&it, it.pages.pages()));
+        let mut data = |extent: Extent| extent.spot.iter().for_each(|it| visit(&extent, it));
+        tail.since(0).for_each(&mut data);
         walk(&reader, &runs, 0, |extent| {
-            gaps(&[extent.pages], &Vec::from_iter(tail.within(extent.pages)))
-                .iter()
-                .for_each(|it| count(extent, it.pages()));
+            for gap in gaps(&[extent.pages], &Vec::from_iter(tail.within(extent.pages))) {
+                data(extent.part(gap.start.0, gap.end.0));
+            }
             ControlFlow::Continue(())
         })
-        .await?;
-        Ok(live)
+        .await
     }
+}
+
+/// An estimate of the extent's share of its segment.
+pub(super) fn stored_bytes_of(extent: &Extent, spot: &Spot) -> u64 {
+    (u64::from(spot.stored) + ROW_BYTES) * extent.pages.pages() / u64::from(spot.frame_pages)
 }
 
 impl Space {

@@ -4,7 +4,7 @@
 //! read *after* the listing, the object can no longer be published. In the current epoch, only the owner knows which
 //! uploads are in progress. Age is not a safe test (`docs/internals/model.md`, mistake `sweep-by-age`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use blockcache::{Epoch, Id};
@@ -275,15 +275,8 @@ impl<W: World> Volume<W> {
     }
 
     /// The size of each object in the volume's directory.
-    pub(crate) async fn stored_objects(
-        &self,
-    ) -> Result<std::collections::BTreeMap<ObjectId, u64>, VolumeError> {
-        Ok(self
-            .found(Scope::All, &mut Default::default(), usize::MAX)
-            .await?
-            .iter()
-            .map(|it| (it.id, it.bytes))
-            .collect())
+    pub(crate) async fn stored_objects(&self) -> Result<BTreeMap<ObjectId, u64>, VolumeError> {
+        self.inner.bucket.object_bytes(&self.inner.name).await
     }
 
     /// Lists the next batch of objects and advances the place of each folder.
@@ -394,6 +387,22 @@ impl<W: World> Volume<W> {
             same && state.is_own()
         };
         Ok((own, map, reader))
+    }
+}
+
+impl<W: World> crate::Bucket<W> {
+    /// The size of each segment, map and boot object under a name.
+    pub(crate) async fn object_bytes(
+        &self,
+        name: &crate::VolumeName,
+    ) -> Result<BTreeMap<ObjectId, u64>, VolumeError> {
+        let folders = FOLDERS.map(|it| format!("{}{it}/", name.prefix()));
+        let listings = folders
+            .iter()
+            .map(|it| retry::list_all(self.world(), self.store(), it));
+        let listed = futures_util::future::try_join_all(listings).await?;
+        let found = listed.iter().flatten().filter_map(parse);
+        Ok(found.map(|it| (it.id, it.bytes)).collect())
     }
 }
 

@@ -306,7 +306,9 @@ impl<W: World> Bucket<W> {
                     let there = self.read_root(name).await?;
                     let there = there.ok_or_else(|| vanished(name))?;
                     let is_tomb = there.root.state == State::Deleted
-                        && root.predecessor == Some(there.root.as_predecessor());
+                        && root
+                            .predecessor
+                            .is_some_and(|it| it.nonce == there.root.nonce);
                     match is_tomb {
                         true => Box::pin(self.reuse(name, &there, root)).await?,
                         false => there,

@@ -25,6 +25,7 @@ use crate::format::extent::Extent;
 use crate::format::name::VolumeName;
 use crate::format::pin;
 use crate::format::root::{NamedVolume, Root, State};
+use crate::gc::ledger::ObjectId;
 use crate::gc::maintenance::MaintenanceConfig;
 use crate::gc::repack::{Moved, PAGES_MAX, walk};
 use crate::map::compact::{CompactionThresholds, MergeInput};
@@ -49,6 +50,10 @@ pub struct Flattened {
 #[derive(Debug, Default)]
 pub(crate) struct Flattening {
     chosen: BTreeSet<[u8; 16]>,
+    /// What dropping them frees, if they were chosen for that.
+    freed_bytes: u64,
+    /// The map indexes of repacked snapshots, each with an ancestor that it does not refer to.
+    flat_maps: BTreeSet<(ObjectId, [u8; 16])>,
     /// This process has copied all data of the chosen ancestors below this page.
     from: u64,
     /// All runs have been merged since copying finished.
@@ -80,18 +85,36 @@ impl Flattening {
     /// Applies the pending changes to the next root.
     pub(crate) fn apply(&self, root: &mut Root) {
         let cut = root.content.cut_seq;
-        let oldest = oldest_snapshot(root);
-        #[cfg(feature = "planted")]
-        let oldest = if self.is_blind { u64::MAX } else { oldest };
-        root.volumes.retain(|named| {
-            let is_free = named.unnamed_from.is_some_and(|from| from < oldest);
-            !(is_free && self.unneeded.contains(&named.volume))
-        });
+        let mut dropped = self.free(root);
+        dropped.retain(|id, _| self.unneeded.contains(id));
+        root.volumes.retain(|it| !dropped.contains_key(&it.volume));
         for named in &mut root.volumes {
             if self.unnamed.contains(&named.volume) {
                 named.unnamed_from.get_or_insert(cut);
             }
         }
+    }
+
+    /// The ancestors that neither the map nor a snapshot refers to, each with the map's first cut without it.
+    fn free(&self, root: &Root) -> BTreeMap<[u8; 16], u64> {
+        let snapshots = &root.snapshots[..];
+        #[cfg(feature = "planted")]
+        let snapshots = if self.is_blind { &[] } else { snapshots };
+        let all = unnamed(root).map(|(named, from)| (named.volume, from));
+        all.filter(|(ancestor, from)| {
+            snapshots.iter().all(|it| {
+                let map = it.content.map.filter(|_| it.content.tail.is_empty());
+                *from < it.content.cut_seq
+                    || map.is_some_and(|map| self.flat_maps.contains(&(map.id, *ancestor)))
+            })
+        })
+        .collect()
+    }
+
+    /// The ancestors that were chosen to free space, and that space.
+    pub(crate) fn selected(&self) -> (BTreeSet<Id>, u64) {
+        let chosen = self.chosen.iter().filter(|_| self.freed_bytes > 0);
+        (chosen.copied().map(Id).collect(), self.freed_bytes)
     }
 
     /// Updates progress after a publish replaced `before` with `now`.
@@ -106,12 +129,6 @@ impl Flattening {
         // If a snapshot blocked the removal, a later pass must request it again.
         self.unneeded.clear();
     }
-}
-
-/// The oldest snapshot's cut, or `u64::MAX` if there are no snapshots.
-fn oldest_snapshot(root: &Root) -> u64 {
-    let cuts = root.snapshots.iter().map(|it| it.content.cut_seq);
-    cuts.min().unwrap_or(u64::MAX)
 }
 
 impl<W: World> Volume<W> {
@@ -157,6 +174,46 @@ impl<W: World> Volume<W> {
             return Box::pin(self.let_go(&root, tidy)).await;
         }
         Box::pin(self.move_some(&root, &map, keep)).await
+    }
+
+    /// Has the next passes drop these ancestors, unless they are already dropping others. Returns how many remain.
+    pub(crate) fn select_ancestors(
+        &self,
+        ancestors: BTreeSet<[u8; 16]>,
+        freed_bytes: u64,
+    ) -> Option<usize> {
+        let keep = self.chain().checked_sub(ancestors.len())?;
+        let flattening = &mut self.inner.state.borrow_mut().flattening;
+        if flattening.chosen.is_empty() && !flattening.has_news() {
+            (flattening.chosen, flattening.from) = (ancestors.clone(), 0);
+            flattening.freed_bytes = freed_bytes;
+        }
+        (!ancestors.is_empty() && flattening.chosen == ancestors).then_some(keep)
+    }
+
+    /// Scans a snapshot's new map. If it refers to none of the `ancestors`, it does not keep them from being dropped.
+    pub(crate) async fn note_flat(
+        &self,
+        reader: &Reader<W>,
+        index: ObjectId,
+        runs: Vec<Rc<Run>>,
+        ancestors: &BTreeSet<Id>,
+    ) -> Result<(), VolumeError> {
+        let map = Map {
+            runs,
+            ..Map::default()
+        };
+        let ancestors = BTreeSet::from_iter(ancestors.iter().map(|it| it.0));
+        if !ancestors.is_empty()
+            && Box::pin(named_of(reader, &map, &ancestors, 0))
+                .await?
+                .is_empty()
+            && !Box::pin(has_parts_of(reader, &map, &ancestors)).await?
+        {
+            let flat_maps = &mut self.inner.state.borrow_mut().flattening.flat_maps;
+            flat_maps.extend(ancestors.into_iter().map(|it| (index, it)));
+        }
+        Ok(())
     }
 
     /// Whether the tail still contains inherited segments.
@@ -231,7 +288,7 @@ impl<W: World> Volume<W> {
             return Ok(more());
         }
         let mut state = self.inner.state.borrow_mut();
-        state.flattening.is_merged = false;
+        (state.flattening.is_merged, state.flattening.freed_bytes) = (false, 0);
         state.flattening.unnamed = std::mem::take(&mut state.flattening.chosen);
         Ok(more())
     }
@@ -242,13 +299,9 @@ impl<W: World> Volume<W> {
         root: &Root,
         tidy: &MaintenanceConfig,
     ) -> Result<Flattened, VolumeError> {
-        let oldest = oldest_snapshot(root);
         #[cfg(feature = "planted")]
-        let oldest = self.blinded(oldest);
-        let free: Vec<&NamedVolume> = unnamed(root)
-            .filter(|(_, from)| *from < oldest)
-            .map(|(named, _)| named)
-            .collect();
+        self.blinded(0);
+        let mut free = self.inner.state.borrow().flattening.free(root);
         let now = self.inner.bucket.world().now();
         let held = |by: Option<String>| {
             self.inner.state.borrow_mut().flattening.held_at = Some(now);
@@ -278,15 +331,12 @@ impl<W: World> Volume<W> {
         let oldest = pins.read_cuts.first().copied().unwrap_or(u64::MAX);
         #[cfg(feature = "planted")]
         let oldest = self.blinded(oldest);
-        let free = free
-            .iter()
-            .filter(|named| named.unnamed_from.is_some_and(|from| from < oldest));
-        let free: BTreeSet<[u8; 16]> = free.map(|named| named.volume).collect();
+        free.retain(|_, from| *from < oldest);
         if free.is_empty() {
             let text = format!("a reader of cut {}", Seq(oldest));
             return Ok(held(Some(text)));
         }
-        self.inner.state.borrow_mut().flattening.unneeded = free;
+        self.inner.state.borrow_mut().flattening.unneeded = free.into_keys().collect();
         Ok(flattened(root, true))
     }
 
@@ -346,7 +396,7 @@ impl<W: World> Volume<W> {
                 it.root.volume == named.volume && it.root.state == State::Deleted
             });
             if is_deleted {
-                Box::pin(bucket.bury(of.as_str(), &|_| {})).await?;
+                Box::pin(bucket.bury_unless_shared(of.as_str())).await?;
             }
             let mut state = self.inner.state.borrow_mut();
             let pinned = &mut state.flattening.pinned;

@@ -290,9 +290,7 @@ impl<W: World> Bucket<W> {
                 if let Some(there) = there.filter(|there| there.root.volume == fork.id.0) {
                     return Ok(born(&there));
                 }
-                // The child can no longer be created, so its pin protects nothing.
-                let key = fork.pin(None).key(fork.parent.as_str());
-                retry::delete(self.world(), self.store(), &key).await?;
+                // The collector deletes the pin once the parent has dropped the fork's snapshot.
                 never(format!("another volume is now named `{}`", fork.child))
             }
             Err(error) => Err(error),

@@ -21,11 +21,15 @@ use crate::store::retry;
 const MARKER: &str = "~";
 /// Maximum fork names kept per listing, for display.
 const SHOWN_MAX: usize = 8;
+/// An operation on a fork reads all the pins of an ancestor only up to this number.
+pub(crate) const FEW_PINS: usize = 8;
 /// Keys per LIST page.
 const PAGE: usize = 1000;
 
 /// Pins that are read concurrently.
 pub(super) const PIN_READS_MAX: usize = 32;
+/// Reads of a live fork's name before its abort gives up.
+const ABORTS_MAX: usize = 6;
 /// Maximum childless pins tracked per shard.
 const CHILDLESS_MAX: usize = 4096;
 
@@ -91,6 +95,20 @@ pub(crate) struct Held {
 }
 
 impl Held {
+    /// Describes what needs the data, if anything does.
+    pub(crate) fn holders_text(&self) -> Option<String> {
+        let forks = Vec::from_iter(self.forks.iter().map(String::as_str));
+        Some(match (forks.is_empty(), &self.blocked_by) {
+            (_, None) if self.cuts.is_empty() => return None,
+            (false, _) => format!("its forks: {}", forks.join(", ")),
+            (true, Some(pin)) => format!("`{pin}`, an unresolved pin"),
+            (true, None) => {
+                "a reader on this or another node, which keeps it open for a while after its last client"
+                    .to_owned()
+            }
+        })
+    }
+
     fn add(&mut self, cut: u64, fork: Option<String>) {
         self.cuts.insert(cut);
         self.pins.push((cut, fork.clone()));
@@ -153,6 +171,38 @@ impl<W: World> Bucket<W> {
             }
         }
         Ok(())
+    }
+
+    /// The keys of at most one more than [`FEW_PINS`] pins.
+    pub(crate) async fn first_pins(&self, name: &VolumeName) -> Result<Vec<String>, VolumeError> {
+        let folder = format!("{}pins/", name.prefix());
+        let page = retry::list(self.world(), self.store(), &folder, None, FEW_PINS + 1).await?;
+        let keys = page.into_iter().map(|it| it.key);
+        Ok(keys
+            .filter(|it| !it[folder.len()..].starts_with(MARKER))
+            .collect())
+    }
+
+    /// Names one holder of a tombstoned volume that has more than [`FEW_PINS`] pins.
+    pub(crate) async fn one_of_many(
+        &self,
+        name: &VolumeName,
+        volume: Id,
+    ) -> Result<Option<String>, VolumeError> {
+        let keys = self.first_pins(name).await?;
+        for key in keys.iter().filter(|_| keys.len() > FEW_PINS) {
+            match Box::pin(self.pinned(key, (name, volume), Some(Cleans::Purged))).await? {
+                Pinned::Cut(_, fork)
+                | Pinned::CutForNow(_, Some(fork))
+                | Pinned::Stranger(fork)
+                | Pinned::Lost(fork) => {
+                    return Ok(Some(fork));
+                }
+                Pinned::CutForNow(_, None) => return Ok(Some("a reader".to_owned())),
+                Pinned::Nothing | Pinned::Unclear => {}
+            }
+        }
+        Ok(None)
     }
 
     /// Lists a volume's pins and resolves the uncached ones, at two requests each.
@@ -293,11 +343,8 @@ impl<W: World> Bucket<W> {
             {
                 // A live fork is already acknowledged, and its node may store it at any time. Its snapshot gives the
                 // needed cut until the fork is stored or fails permanently, or a user deletes the snapshot.
-                let mut snapshots = of.root.snapshots.iter();
-                if let Some(snapshot) = snapshots.find(|it| it.id == pin.child)
-                    && of.root.state != State::Deleted
-                {
-                    return Ok(Pinned::CutForNow(snapshot.content.cut_seq, Some(pin.name)));
+                if let Some(cut) = live_cut(&of.root, &pin) {
+                    return Ok(Pinned::CutForNow(cut, Some(pin.name)));
                 }
                 // The child's root was lost. It can be restored as long as the data that it references is kept.
                 if root.is_none() && self.first_key(&child.prefix(), None).await?.is_some() {
@@ -328,9 +375,12 @@ impl<W: World> Bucket<W> {
             Needs::Cut(cut) => return Ok(Pinned::Cut(cut, pin.name)),
             Needs::Stranger => return Ok(Pinned::Stranger(pin.name)),
             // If the directory now belongs to another volume, the pin may protect a fork of that volume.
-            Needs::Nothing if cleans.is_some() && self.still(name, volume).await?.is_some() => {
-                retry::delete(self.world(), self.store(), key).await?;
-            }
+            Needs::Nothing if cleans.is_some() => match self.still(name, volume).await? {
+                // A live fork could pin again under the same key, and a delayed deletion would remove that pin.
+                Some(of) if live_cut(&of.root, &pin).is_some() => {}
+                Some(_) => retry::delete(self.world(), self.store(), key).await?,
+                None => {}
+            },
             Needs::Nothing | Needs::Unclear => {}
         }
         Ok(Pinned::Unclear)
@@ -372,11 +422,61 @@ impl<W: World> Bucket<W> {
         }
     }
 
+    /// Keeps a live fork from being stored, or tombstones it if it is stored and still has its first `nonce`.
+    pub async fn abort_live_fork(&self, name: &str, id: Id, nonce: Id) -> Result<(), VolumeError> {
+        let child = VolumeName::parse(name)?;
+        let mut tomb = self.empty_root(&child, id, 0);
+        (tomb.state, tomb.nonce) = (State::Deleted, self.world().random_id());
+        // Each attempt can lose to one change: the fork's root, or the minimal form of a tombstone.
+        for _ in 0..ABORTS_MAX {
+            let aborted = match self.read_root(&child).await? {
+                // A tombstone would hide that the root of another volume is lost. No fork can have this name.
+                None if self.first_key(&child.prefix(), None).await?.is_some() => {
+                    match self.read_root(&child).await? {
+                        None => return Ok(()),
+                        // The key was the fork's own root.
+                        Some(_) => Ok(()),
+                    }
+                }
+                None => Box::pin(self.create_root(&child, tomb.clone()))
+                    .await
+                    .map(drop),
+                Some(it) if it.root.state != State::Deleted && it.root.nonce != nonce.0 => {
+                    return Ok(());
+                }
+                Some(it) if it.root.state != State::Deleted => self.discard(&child, &it).await,
+                Some(it) if it.root.volume == id.0 => {
+                    return self.bury(name, &|_| {}).await.map(drop);
+                }
+                Some(_) => match Box::pin(self.vacant(&child)).await {
+                    Ok(old) => Box::pin(self.reuse(&child, &old, tomb.clone().over(&old.root)))
+                        .await
+                        .map(drop),
+                    Err(error) => Err(error),
+                },
+            };
+            match aborted {
+                Ok(()) | Err(VolumeError::Exists { .. }) => {}
+                Err(VolumeError::Needed { .. }) => return Ok(()),
+                Err(error) => return Err(error),
+            }
+        }
+        Err(VolumeError::Changed {
+            name: name.to_owned(),
+        })
+    }
+
     /// The root, if `name` still belongs to `volume`.
     async fn still(&self, name: &VolumeName, volume: Id) -> Result<Option<Stored>, VolumeError> {
         let stored = self.read_root(name).await?;
         Ok(stored.filter(|stored| stored.root.volume == volume.0))
     }
+}
+
+/// The cut of the pin's child, if that is a live fork whose snapshot the parent still has.
+fn live_cut(parent: &Root, pin: &Pin) -> Option<u64> {
+    let mut snapshots = parent.readable_snapshots().iter();
+    Some(snapshots.find(|it| it.id == pin.child)?.content.cut_seq)
 }
 
 /// Whether `root` is the tombstone that the pin's child may still replace.

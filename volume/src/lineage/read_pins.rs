@@ -71,6 +71,22 @@ impl<W: World> Volume<W> {
         pin.release().await.map(|()| None)
     }
 
+    /// Pins a snapshot that may have been repacked since it was opened. With `owner`, as [`Self::pin_beside`] does.
+    pub async fn pin_snapshot(
+        &self,
+        owner: Option<&Self>,
+        host: &str,
+    ) -> Result<Option<ReadPin<W>>, VolumeError> {
+        let pin = match owner {
+            Some(owner) => Box::pin(self.pin_beside(owner, host)).await?,
+            None => self.pin_to_read(host).await?,
+        };
+        match pin.is_none() && Box::pin(self.follow_snapshot()).await? {
+            true => self.pin_to_read(host).await,
+            false => Ok(pin),
+        }
+    }
+
     /// Writes a new pin to reset the expiry. The old pin protects the cut in the meantime.
     pub async fn renew_read_pin(
         &self,
@@ -83,7 +99,7 @@ impl<W: World> Volume<W> {
     /// Whether a pin written before `now` was read protects this handle's cut.
     fn is_held(&self, now: &Root) -> bool {
         let seen = &self.inner.state.borrow().stored.root;
-        let mut contents = now.snapshots.iter().map(|it| &it.content);
+        let mut contents = now.readable_snapshots().iter().map(|it| &it.content);
         let names_all = |it: &Content| {
             it.map == seen.content.map && it.tail.starts_with(seen.content.stored_tail())
         };

@@ -10,7 +10,7 @@ use blockcache::{Epoch, Id};
 use world::World;
 
 use crate::format::container::{Kind, ObjectRef};
-use crate::format::root::{Home, Root, SNAPSHOTS_MAX, Snapshot, State, Stored, TailSegment};
+use crate::format::root::{Home, LISTED_MAX, Root, Snapshot, State, Stored, TailSegment};
 use crate::gc::detached::despite_maintenance;
 use crate::gc::detached::is_maintained;
 use crate::gc::ledger::{Dead, ObjectId, Table};
@@ -250,7 +250,7 @@ impl<W: World> Volume<W> {
 }
 
 /// Lists all of the volume's own objects known to `root` as dead. Also returns whether the list may be incomplete.
-async fn ended<W: World>(
+pub(crate) async fn ended<W: World>(
     reader: &Reader<W>,
     root: &Root,
 ) -> Result<(Vec<Dead>, bool), VolumeError> {
@@ -292,9 +292,10 @@ fn restored(base: &Root, wanted: &Restore, nonce: Id, now_ms: u64) -> Result<Roo
             base.name, wanted.before
         )));
     }
-    if !base.has_room() {
+    // A restore may use the slots of live forks, so that it works at the limit of snapshots.
+    if base.snapshots.len() >= LISTED_MAX {
         return Err(invalid(format!(
-            "volume `{}` has reached the limit of {SNAPSHOTS_MAX} snapshots, and a restore adds one: delete one first",
+            "volume `{}` has {LISTED_MAX} snapshots, which is the limit even for those that a restore adds: delete one first",
             base.name
         )));
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use blockcache::{Epoch, Id, Seq};
 use world::{UnixTime, World};
 
-use crate::format::root::{Home, LISTED_MAX, Root, SNAPSHOTS_MAX, Snapshot, Stored};
+use crate::format::root::{Content, Home, LISTED_MAX, Root, SNAPSHOTS_MAX, Snapshot, Stored};
 use crate::store::bucket::Bucket;
 use crate::{Publish, Volume, VolumeError, VolumeName};
 
@@ -136,7 +136,11 @@ impl<W: World> Volume<W> {
     /// Checks the root as last read or published.
     pub fn has_snapshot(&self, id: Id) -> bool {
         let now = self.inner.state.borrow();
-        now.stored.root.snapshots.iter().any(|it| it.id == id.0)
+        now.stored
+            .root
+            .readable_snapshots()
+            .iter()
+            .any(|it| it.id == id.0)
     }
 
     /// Whether the snapshot and chain limits allow another live fork. `noted` counts queued forks that have no snapshot
@@ -144,9 +148,14 @@ impl<W: World> Volume<W> {
     pub fn has_room_for_fork(&self, noted: usize) -> bool {
         let now = self.inner.state.borrow();
         let root = &now.stored.root;
-        let held = root.snapshots.iter().filter(|it| is_of_fork(&it.name));
-        let due = held.count().saturating_add(noted);
-        due < LISTED_MAX - SNAPSHOTS_MAX && root.volumes.len() < crate::format::root::VOLUMES_MAX
+        let held = root
+            .snapshots
+            .iter()
+            .filter(|it| is_of_fork(&it.name))
+            .count();
+        let reserved = SNAPSHOTS_MAX.max(root.snapshots.len() - held);
+        held.saturating_add(noted) < LISTED_MAX - reserved
+            && root.volumes.len() < crate::format::root::VOLUMES_MAX
     }
 
     /// Oldest first, as last read or published.
@@ -154,7 +163,7 @@ impl<W: World> Volume<W> {
         let now = self.inner.state.borrow();
         now.stored
             .root
-            .snapshots
+            .readable_snapshots()
             .iter()
             .map(Snapshot::view)
             .collect()
@@ -169,6 +178,38 @@ impl<W: World> Volume<W> {
             self.inner.state.borrow().stored.clone(),
         );
         Box::pin(self.inner.bucket.snapshot_of(name, stored, snapshot)).await
+    }
+
+    /// If this handle reads a snapshot that has been repacked since, switches to its new map and returns `true`. The contents stay
+    /// the same.
+    pub async fn follow_snapshot(&self) -> Result<bool, VolumeError> {
+        let (bucket, name) = (&self.inner.bucket, &self.inner.name);
+        let Some(id) = self.inner.state.borrow().snapshot else {
+            return Ok(false);
+        };
+        let Some(stored) = Box::pin(bucket.read_root(name)).await?.map(Box::new) else {
+            return Ok(false);
+        };
+        let repacked = stored.root.readable_snapshots().iter().find(|it| {
+            let ours = &self.inner.state.borrow().stored.root;
+            let moment = |it: &Content| (it.cut_epoch, it.cut_seq, it.cut_time_ms);
+            (it.id, stored.root.volume) == (id, ours.volume)
+                && moment(&it.content) == moment(&ours.content)
+                && it.content != ours.content
+        });
+        let Some(repacked) = repacked else {
+            return Ok(false);
+        };
+        let opened = bucket.snapshot_of(name.clone(), (*stored).clone(), &repacked.name);
+        let Some(opened) = Box::pin(opened).await? else {
+            return Ok(false);
+        };
+        let (mut ours, theirs) = (self.inner.state.borrow_mut(), opened.inner.state.borrow());
+        ours.volumes.learn(&stored.root, bucket.prefix_keys())?;
+        (ours.map, ours.tail) = (theirs.map.clone(), theirs.tail.clone());
+        ours.stored.root.content = repacked.content.clone();
+        ours.installs += 1;
+        Ok(true)
     }
 }
 
@@ -192,8 +233,13 @@ impl<W: World> Bucket<W> {
         mut stored: Stored,
         snapshot: &str,
     ) -> Result<Option<Volume<W>>, VolumeError> {
-        let found = stored.root.snapshots.iter().find(|it| it.name == snapshot);
+        let found = stored
+            .root
+            .readable_snapshots()
+            .iter()
+            .find(|it| it.name == snapshot);
         let Some(Snapshot {
+            id,
             size_bytes,
             content,
             ..
@@ -203,7 +249,9 @@ impl<W: World> Bucket<W> {
         };
         stored.root.size_bytes = size_bytes;
         stored.root.content = content;
-        Box::pin(self.opened(name, stored)).await.map(Some)
+        let opened = Box::pin(self.opened(name, stored)).await?;
+        opened.inner.state.borrow_mut().snapshot = Some(id);
+        Ok(Some(opened))
     }
 }
 

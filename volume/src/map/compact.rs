@@ -246,7 +246,7 @@ impl<W: World> Volume<W> {
         Ok(())
     }
 
-    fn finished(&self, edit: Edit) {
+    pub(crate) fn finished(&self, edit: Edit) {
         let mut state = self.inner.state.borrow_mut();
         // If a publish folded the same segments meanwhile, the edit is obsolete and its objects are garbage.
         if state.shape().0.apply(&edit) {
@@ -366,7 +366,7 @@ pub(crate) struct MergeInput {
 }
 
 /// Merges runs into one. Memory use is one directory and one leaf per input, plus [`READ_AHEAD_BYTES`].
-async fn merge<W: World>(
+pub(crate) async fn merge<W: World>(
     reader: &Reader<W>,
     maker: Maker<W>,
     plan: &MergePlan,

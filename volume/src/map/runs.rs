@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::format::container::ObjectRef;
 use crate::format::extent::VOLUME_PAGES_MAX;
 use crate::format::root::TailSegment;
-use crate::gc::ledger::{Ledger, ObjectId, Tally};
+use crate::gc::ledger::{Ledger, ObjectId, Replacement, Tally};
 
 /// Maximum runs per map. A publish that would exceed it waits for a merge.
 pub(crate) const RUNS_MAX: usize = 48;
@@ -41,6 +41,8 @@ pub(crate) struct Map {
     pub(crate) forgotten: Rc<[ObjectId]>,
     /// Objects first referenced by this version.
     pub(crate) named: Rc<[ObjectId]>,
+    /// Snapshots that change together with this version, whose ledger lists their new objects.
+    pub(crate) replacements: Rc<[Replacement]>,
 }
 
 /// Extents from many segments, sorted by address. A run shadows older runs for the same pages.

@@ -136,6 +136,7 @@ impl<W: World> Bucket<W> {
             Box::pin(backup.copy_foreign(prefix)).await?;
         }
         let names = Box::pin(backup.list_source()).await?;
+        Box::pin(backup.read_tombstones(&names)).await?;
         // A full target stops the copies, but not the deletions that make room in it.
         let interruption = RefCell::new(None);
         // The bulk goes first, so that the roots are copied close together in time.

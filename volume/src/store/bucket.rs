@@ -597,6 +597,7 @@ pub(crate) async fn load_map<W: World>(
         }),
         forgotten: Rc::default(),
         named: Rc::default(),
+        replacements: Rc::default(),
     })
 }
 

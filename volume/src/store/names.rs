@@ -16,7 +16,7 @@ impl<W: World> Bucket<W> {
     /// Sorted names of all volumes that are not purged. Costs at most one LIST per volume, plus a GET for each that has
     /// only a root. For interactive use, never for steady-state operation.
     pub async fn names(&self) -> Result<Vec<String>, VolumeError> {
-        let checks = futures_util::stream::iter(self.names_after("", usize::MAX).await?).map(
+        let checks = futures_util::stream::iter(self.volumes_after("", usize::MAX).await?).map(
             async |found| {
                 let is_purged = found.is_bare && self.is_deleted(&found.name).await;
                 (!is_purged).then(|| found.name.to_string())
@@ -36,6 +36,25 @@ impl<W: World> Bucket<W> {
         &self,
         after: &str,
         count_max: usize,
+    ) -> Result<Vec<FoundName>, VolumeError> {
+        self.list_names(after, count_max, |_, _| false).await
+    }
+
+    /// Like [`Self::names_after`], without the volumes whose purge is complete. A thousand of those cost one request.
+    pub async fn volumes_after(
+        &self,
+        after: &str,
+        count_max: usize,
+    ) -> Result<Vec<FoundName>, VolumeError> {
+        self.list_names(after, count_max, self.minimal_test()).await
+    }
+
+    /// `skips` gets the name and size of each root that has no other object beside it.
+    async fn list_names(
+        &self,
+        after: &str,
+        count_max: usize,
+        skips: impl Fn(&VolumeName, u64) -> bool,
     ) -> Result<Vec<FoundName>, VolumeError> {
         let mut names = Vec::new();
         // `~` sorts after every character in our keys, so this skips the volume's objects.
@@ -58,7 +77,10 @@ impl<W: World> Bucket<W> {
             volumes.pop_if(|it| it.len() == 1 && !is_last_page);
             for objects in volumes {
                 let key = &objects[objects.len() - 1].key;
-                names.extend(VolumeName::parse(directory(key)).map(|name| FoundName {
+                let name = VolumeName::parse(directory(key)).ok().filter(|name| {
+                    !matches!(objects, [only] if only.key == name.root_key() && skips(name, only.size))
+                });
+                names.extend(name.map(|name| FoundName {
                     // A release without hints does not delete them in a purge.
                     is_bare: *key == name.root_key()
                         && objects.iter().rev().skip(1).all(|it| hint::is_key(&it.key)),

@@ -23,7 +23,7 @@ use crate::crypto::rotation;
 use crate::format::container::{Kind, ObjectRef};
 use crate::format::extent::Extent;
 use crate::format::root::{Boot, Root, RootOwner, State, Stored, TailSegment};
-use crate::gc::ledger::{Dead, News, ObjectId, Tally};
+use crate::gc::ledger::{Dead, News, Tally};
 use crate::gc::ledger_store::{Change, keep};
 use crate::inline::TailChange;
 use crate::map::compact::{fold, zeros_over};
@@ -139,6 +139,12 @@ impl<W: World> Volume<W> {
     pub async fn publish(&self, change: &Publish) -> Result<Published, VolumeError> {
         let published = Box::pin(self.alone().publish(std::slice::from_ref(change))).await?;
         Ok(published.into_iter().next().expect("one was published"))
+    }
+
+    /// Whether this handle created the volume, or has published it in its first epoch.
+    pub fn is_first_owner(&self) -> bool {
+        let state = self.inner.state.borrow();
+        state.is_proved && state.stored.root.epoch == 1
     }
 
     /// Stops all changes through this handle. Another handle may continue the epoch, and a sweep started by this one
@@ -281,7 +287,7 @@ impl<W: World> Volume<W> {
             (shape, Vec::from_iter(tallies.into_iter().cloned()))
         };
         let mut index = None;
-        if !tallies.is_empty() {
+        if !tallies.is_empty() || self.inner.state.borrow().must_forget() {
             index = Box::pin(self.index(&base, shape.runs, &tallies, cut.0))
                 .await
                 .ok();
@@ -349,6 +355,9 @@ impl<W: World> Volume<W> {
             Some(map) => map,
             None => Box::pin(self.plan_map(base, &mut root, &tail)).await?,
         };
+        for replacement in map.replacements.iter() {
+            replacement.apply(&mut root.snapshots);
+        }
         let planned = Planned {
             index: root.content.map,
             map,
@@ -395,6 +404,7 @@ impl<W: World> Volume<W> {
             state.flattening.apply(root);
             // No later publish of this handle would drop the deleted objects from a detached volume's ledger.
             let has_deleted = base.root.state == State::Detached && !state.gone.is_empty();
+            let has_deleted = has_deleted || state.must_forget();
             tallies.is_empty() && !has_deleted && !state.flattening.needs_index(&base.root)
         };
         if keeps_index {
@@ -442,11 +452,10 @@ impl<W: World> Volume<W> {
             last,
             cut,
             gone: &gone,
+            forgets_all: std::mem::take(&mut self.inner.state.borrow_mut().round.was_thorough),
         };
-        let mut named: Vec<ObjectId> = {
-            let live = change.news.table.live.iter();
-            live.map(|entry| entry.id).collect()
-        };
+        let mut named = Vec::from_iter(change.news.table.live.iter().map(|it| it.id));
+        named.extend(tallies.iter().flat_map(|it| &it.dead).map(|it| it.id));
         let kept = keep(&reader, &maker, &before.ledger, change).await?;
         named.extend(kept.ledger.chunks.iter().map(|chunk| chunk.object.id));
         let index = MapIndex {
@@ -464,6 +473,10 @@ impl<W: World> Volume<W> {
             ledger: Rc::new(kept.ledger),
             forgotten: kept.forgotten.into(),
             named: named.into(),
+            replacements: tallies
+                .iter()
+                .flat_map(|it| it.replacements.clone())
+                .collect(),
         };
         Ok((map, index))
     }

@@ -158,6 +158,31 @@ pub(crate) async fn list<W: World>(
     read(world, || store.list(prefix, after, count_max)).await
 }
 
+/// All keys below a prefix.
+pub(crate) async fn list_all<W: World>(
+    world: &W,
+    store: &impl Store,
+    prefix: &str,
+) -> Result<Vec<Listed>, StoreError> {
+    const PAGE: usize = 1000;
+    let mut all: Vec<Listed> = Vec::new();
+    loop {
+        let page = list(
+            world,
+            store,
+            prefix,
+            all.last().map(|it| it.key.as_str()),
+            PAGE,
+        )
+        .await?;
+        let is_last = page.len() < PAGE;
+        all.extend(page);
+        if is_last {
+            return Ok(all);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use world::Instant;

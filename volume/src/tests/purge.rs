@@ -120,7 +120,7 @@ fn what_forks_need_stays_until_the_last_of_them_is_purged() {
     detach(&node, &parent);
     detach(&node, &child);
     let held = |done: Vec<Purged>, by: &str| {
-        assert_eq!((done.len(), done[0].deleted_objects), (1, 0));
+        assert!(done.iter().all(|it| it.deleted_objects == 0), "{done:?}");
         let holder = done[0].held_by.clone().expect("held");
         assert!(holder.contains(by), "{holder}");
     };
@@ -456,4 +456,53 @@ fn a_restore_whose_answer_was_lost_is_done_though_somebody_has_opened_the_volume
     let restored = async move { Box::pin(bucket.restore("a", &wanted)).await };
     let restored = node.world.run(restored).expect("it was restored");
     assert_eq!(restored.nonce, Id([8; 16]));
+}
+
+#[test]
+fn a_listing_recognizes_exactly_the_minimal_tombstones() {
+    for password in [None, Some("geheim")] {
+        let store = TestStore::default();
+        let node = Node::new(1, &store, password);
+        let (bucket, nonce) = (node.bucket.clone(), node.nonce());
+        let create = async move { bucket.create("small", 512, &Node::owner(1), nonce).await };
+        let smallest = node.world.run(create).expect("created");
+        detach(&node, &smallest);
+        for _ in 0..70 {
+            detach(
+                &node,
+                &self::create(&node, "job").expect("the name is free"),
+            );
+            purge(&node, "job");
+        }
+        assert!(root_of(&node, "job").root.epoch > 127);
+        let (bucket, before) = (node.bucket.clone(), store.counts());
+        let found = node
+            .world
+            .run(async move { bucket.volumes_after("", 10).await });
+        let names = Vec::from_iter(
+            found
+                .expect("listed")
+                .into_iter()
+                .map(|it| it.name.to_string()),
+        );
+        assert_eq!(
+            (names, store.counts().gets),
+            (vec!["small".to_owned()], before.gets)
+        );
+    }
+}
+
+#[test]
+fn a_name_is_reused_although_its_tombstone_becomes_minimal_meanwhile() {
+    let store = TestStore::default();
+    let node = Node::new(1, &store, None);
+    detach(&node, &create(&node, "a").expect("created"));
+    entomb(&node, "a").expect("a tombstone");
+    let tomb = root_of(&node, "a");
+    bury(&node, "a").expect("buried");
+    assert_ne!(root_of(&node, "a").etag, tomb.etag);
+    let (bucket, name) = (node.bucket.clone(), VolumeName::parse("a").expect("a name"));
+    let root = bucket.empty_root(&name, Id([5; 16]), 512).over(&tomb.root);
+    let reuse = async move { bucket.reuse(&name, &tomb, root).await };
+    assert_eq!(node.world.run(reuse).expect("reused").root.volume, [5; 16]);
 }

@@ -346,6 +346,11 @@ impl Sim {
         self.shared.store.borrow_mut().faults = faults;
     }
 
+    /// Refuses new objects that would make the store larger than this.
+    pub fn set_store_quota(&self, bytes_max: Option<u64>) {
+        self.shared.store.borrow_mut().bytes_max = bytes_max;
+    }
+
     /// Starts or ends an outage for one host, or with `None` for all. Requests already in flight still arrive.
     pub fn set_store_outage(&self, host: Option<HostId>, outage: bool) {
         self.note(format_args!("store outage of {host:?}: {outage}"));

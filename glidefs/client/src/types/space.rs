@@ -17,6 +17,9 @@ pub struct SpaceDocument {
     pub garbage_bytes: u64,
     pub snapshots: Vec<HolderDocument>,
     pub forks: Vec<HolderDocument>,
+    /// The purged volumes whose data this one needs, each with its size as `own_bytes`. They are not part of `stored_bytes`.
+    #[serde(default)]
+    pub purged_ancestors: Vec<HolderDocument>,
 }
 
 /// A snapshot or a fork.

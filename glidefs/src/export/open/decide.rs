@@ -111,6 +111,11 @@ pub(crate) struct Ours<'a> {
     pub(crate) over_deleted: bool,
 }
 
+/// A deleted export stays in the log until its records are evicted.
+pub(crate) fn is_forgotten(local: &LocalVolume) -> bool {
+    local.epoch.0 == 0 && local.base.is_none() && local.intents.is_empty() && local.damage.is_none()
+}
+
 pub(crate) fn decide(seen: &Seen, ours: Ours<'_>) -> Plan {
     match seen {
         Seen::Unreachable(why) => match ours.local {
@@ -121,7 +126,7 @@ pub(crate) fn decide(seen: &Seen, ours: Ours<'_>) -> Plan {
             _ => Plan::Refuse(Refusal::Unavailable(why.clone())),
         },
         Seen::Unreadable(why) => Plan::Refuse(Refusal::Unreadable(why.clone())),
-        Seen::Absent => match (ours.local, ours.create_bytes) {
+        Seen::Absent => match (ours.local.filter(|it| !is_forgotten(it)), ours.create_bytes) {
             (Some(_), _) => Plan::Refuse(Refusal::Vanished),
             (None, Some(size_bytes)) => Plan::Create { size_bytes },
             (None, None) => Plan::Refuse(Refusal::Unknown),

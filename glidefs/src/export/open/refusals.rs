@@ -47,6 +47,17 @@ pub(crate) fn check_named(name: &str, locals: &[LocalVolume]) -> Result<(), Conn
     )))
 }
 
+/// Refuses a name until its failed live fork is discarded. Whoever asked for the fork must not get another volume of that name.
+pub(crate) fn check_no_lost_fork(name: &str, locals: &[LocalVolume]) -> Result<(), ConnectError> {
+    let is_lost = locals.iter().any(|it| it.base.is_some());
+    match is_lost && !locals.iter().any(|it| it.attached) {
+        false => Ok(()),
+        true => Err(ConnectError::Refused(format!(
+            "the live fork `{name}` could not be published, and this name may belong to another volume; save its writes with `glidefs salvage`, then discard it with `glidefs export delete {name} --accept-loss`, without `--purge` (docs/runbooks/export-fenced.md)"
+        ))),
+    }
+}
+
 /// Converts a refusal into a user-facing error.
 pub(crate) fn refused(name: &str, refusal: Refusal) -> ConnectError {
     match refusal {

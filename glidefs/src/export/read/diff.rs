@@ -113,7 +113,27 @@ pub(crate) async fn runs<W: World>(
     Ok(runs)
 }
 
+/// Nothing pins the states, so a snapshot may be repacked meanwhile.
 async fn compare<W: World>(
+    world: &W,
+    base: Option<&Volume<W>>,
+    target: &Volume<W>,
+    pages: PageRange,
+    ranges_max: usize,
+) -> Result<DiffDocument, VolumeError> {
+    let once = || Box::pin(compare_once(world, base, target, pages, ranges_max));
+    match once().await {
+        Err(error) if error.is_missing() => {
+            for volume in base.into_iter().chain([target]) {
+                Box::pin(volume.follow_snapshot()).await?;
+            }
+            once().await
+        }
+        diff => diff,
+    }
+}
+
+async fn compare_once<W: World>(
     world: &W,
     base: Option<&Volume<W>>,
     target: &Volume<W>,

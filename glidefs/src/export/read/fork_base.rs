@@ -18,11 +18,12 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 use blockcache::{CacheError, Cut, ForkBase, Id, PageRange};
 use glidefs_volume::Volume;
-use world::World;
 use world::sync::Notify;
+use world::{Instant, World};
 
 use super::frames::{Frames, ReadError, place};
 use crate::export::{Export, Role, apply_patches};
@@ -206,14 +207,21 @@ impl<W: World> Base<W> {
 
 /// How many IDs of forks sent to the store are remembered. The oldest are dropped first.
 const SENT_KEPT_MAX: usize = 4096;
+/// How long after a live fork's request a retry is recognized in any case.
+const RETRY_WINDOW: Duration = Duration::from_secs(15 * 60);
+
+/// An export, and when it was opened for writing, unless this process created its volume.
+type Writer<W> = (Weak<Export<W>>, Option<Instant>);
 
 /// Tracks the shard's writable exports and their unpublished forks.
 #[derive(Debug)]
 pub(crate) struct Lineage<W: World> {
-    writers: RefCell<BTreeMap<Id, Weak<Export<W>>>>,
+    writers: RefCell<BTreeMap<Id, Writer<W>>>,
     bases: RefCell<BTreeMap<Id, Weak<Base<W>>>>,
     /// Oldest first.
-    sent: RefCell<VecDeque<Id>>,
+    sent: RefCell<VecDeque<(Id, Instant)>>,
+    /// When the newest request that `sent` has dropped was made.
+    forgotten_at: Cell<Option<Instant>>,
     /// Closed parents that forks are waiting for. A name stays until an open attempt finishes.
     wanted: RefCell<BTreeSet<String>>,
     /// The names in `wanted` with no open attempt yet.
@@ -230,6 +238,7 @@ impl<W: World> Default for Lineage<W> {
             writers: RefCell::default(),
             bases: RefCell::default(),
             sent: RefCell::default(),
+            forgotten_at: Cell::default(),
             wanted: RefCell::default(),
             unheard: RefCell::default(),
             wants: Notify::new(),
@@ -239,34 +248,51 @@ impl<W: World> Default for Lineage<W> {
 }
 
 impl<W: World> Lineage<W> {
-    pub(crate) fn opened(&self, volume: Id, export: &Rc<Export<W>>) {
+    pub(crate) fn opened(&self, volume: Id, export: &Rc<Export<W>>, now: Instant) {
         let mut writers = self.writers.borrow_mut();
-        writers.retain(|_, known| known.strong_count() > 0);
-        writers.insert(volume, Rc::downgrade(export));
+        writers.retain(|_, known| known.0.strong_count() > 0);
+        let is_new = export
+            .frames()
+            .volume()
+            .is_some_and(|it| it.is_first_owner());
+        writers.insert(volume, (Rc::downgrade(export), (!is_new).then_some(now)));
         drop(writers);
         self.news.notify_waiters();
     }
 
     /// The export that publishes a volume.
     pub(crate) fn writer(&self, volume: Id) -> Option<Rc<Export<W>>> {
-        let found = self.writers.borrow().get(&volume).and_then(Weak::upgrade);
+        let found = self
+            .writers
+            .borrow()
+            .get(&volume)
+            .and_then(|it| it.0.upgrade());
         found.filter(|export| matches!(export.role(), Role::ReadWrite | Role::Leaving))
     }
 
     /// Records that the store may know this fork ID. A fork started in the log with the same ID could never publish.
-    pub(crate) fn sent(&self, fork: Id) {
-        let mut sent = self.sent.borrow_mut();
-        if sent.contains(&fork) {
+    pub(crate) fn sent(&self, fork: Id, now: Instant) {
+        if self.was_sent(fork) {
             return;
         }
+        let mut sent = self.sent.borrow_mut();
         if sent.len() == SENT_KEPT_MAX {
-            sent.pop_front();
+            self.forgotten_at.set(sent.pop_front().map(|it| it.1));
         }
-        sent.push_back(fork);
+        sent.push_back((fork, now));
     }
 
     pub(crate) fn was_sent(&self, fork: Id) -> bool {
-        self.sent.borrow().contains(&fork)
+        self.sent.borrow().iter().any(|it| it.0 == fork)
+    }
+
+    /// Whether [`Self::was_sent`] knows every recent request to fork `parent`. Before the parent was opened here, requests went
+    /// to another process.
+    pub(crate) fn knows_requests(&self, parent: Id, now: Instant) -> bool {
+        self.writers.borrow().get(&parent).is_some_and(|writer| {
+            let since = writer.1.max(self.forgotten_at.get());
+            since.is_none_or(|it| now.since(it) >= RETRY_WINDOW)
+        })
     }
 
     /// Requests an open of a fork's parent, or of a volume that was closed to reopen with its group. Does nothing while

@@ -266,6 +266,10 @@ impl<W: World> Frames<W> {
                 Err(ReadError::Volume(error)) if error.is_missing() => error,
                 outcome => return outcome,
             };
+            if volume.version() == version {
+                // A snapshot that is read without a pin may have been repacked.
+                Box::pin(volume.follow_snapshot()).await?;
+            }
             if volume.version() == version || looks == LOOKS_MAX {
                 return Err(error.into());
             }

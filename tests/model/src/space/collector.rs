@@ -2,7 +2,7 @@
 
 use super::plan;
 use super::state::{Child, Collector, Set, Span, State};
-use super::{Mistake, Scene};
+use super::{Actor, Mistake, Scene};
 use crate::segments::doomed;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -94,7 +94,11 @@ impl Scene {
     }
 
     fn listed(&self, state: &State, number: usize) -> Option<Collector> {
-        let view = state.nodes[number].view?;
+        let mut view = state.nodes[number].view?;
+        if self.has(Actor::RepackSnapshots) {
+            view.garbage = view.garbage.without(view.in_snapshots());
+            view.snapshots = Default::default();
+        }
         let mut listed = plan::listed(&view, &state.pins);
         if let Collector::Listed { held, .. } = &mut listed {
             if self.mistake == Some(Mistake::SnapshotsTooLate) {

@@ -1,6 +1,6 @@
 //! Steps of an owner or zombie: upload, publish, snapshot and takeover.
 
-use super::state::{Content, Life, Node, Root, SNAPSHOTS_MAX, Set, State};
+use super::state::{Content, Life, Node, Root, SNAPSHOTS_MAX, Set, Span, State};
 use super::{Actor, Mistake, Scene};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -16,6 +16,12 @@ pub enum OwnerStep {
     ReadForSnapshot,
     PutSnapshot,
     DropSnapshot(usize),
+    /// Replaces a segment of a snapshot with the uploaded ones.
+    RepackSnapshot {
+        at: usize,
+        old: usize,
+        new: Set,
+    },
     Restore(usize),
     Delete,
     /// Rereads the root after a failed or ambiguous publish.
@@ -93,6 +99,11 @@ impl Scene {
             if restores {
                 steps.push(OwnerStep::Restore(at));
             }
+            let new = node.uploaded;
+            if self.has(Actor::RepackSnapshots) && !new.is_empty() {
+                let segments = view.snapshots[at].unwrap_or_default().live.iter();
+                steps.extend(segments.map(|old| OwnerStep::RepackSnapshot { at, old, new }));
+            }
         }
     }
 
@@ -131,10 +142,14 @@ impl Scene {
             OwnerStep::Publish { .. }
             | OwnerStep::Snapshot
             | OwnerStep::DropSnapshot(_)
+            | OwnerStep::RepackSnapshot { .. }
             | OwnerStep::Restore(_)
             | OwnerStep::Delete => {
                 let root = self.changed(next.nodes[number].view?, step)?;
-                if matches!(step, OwnerStep::Publish { .. }) {
+                if matches!(
+                    step,
+                    OwnerStep::Publish { .. } | OwnerStep::RepackSnapshot { .. }
+                ) {
                     next.nodes[number].uploaded = Set::default();
                 }
                 next.replace(Some(number), root);
@@ -155,6 +170,18 @@ impl Scene {
                 root.snapshots[at] = Some(root.now);
             }
             OwnerStep::DropSnapshot(at) => root.snapshots[at] = None,
+            OwnerStep::RepackSnapshot { at, old, new } => {
+                let snapshot = root.snapshots[at].as_mut()?;
+                snapshot.live = snapshot.live.without(Set::of(old)).with(new);
+                let cut = match self.mistake {
+                    Some(Mistake::CopyBornLate) => root.now.cut,
+                    _ => snapshot.cut,
+                };
+                let (birth, last) = (cut, cut);
+                new.iter()
+                    .for_each(|it| root.spans[it] = Span { birth, last });
+                root.garbage = root.garbage.with(new);
+            }
             OwnerStep::Restore(at) => {
                 let live = root.snapshots[at]?.live;
                 let before = root.free_snapshot()?;

@@ -3,7 +3,14 @@
 use super::{Actor, Mistake, Scene, Source};
 
 pub fn scenes() -> Vec<Scene> {
-    vec![forks(), grandchildren(), sweep(), snapshots(), zombies()]
+    vec![
+        forks(),
+        grandchildren(),
+        sweep(),
+        snapshots(),
+        repacked(),
+        zombies(),
+    ]
 }
 
 /// Forks of the volume, and of a snapshot that is created and deleted.
@@ -101,6 +108,27 @@ fn snapshots() -> Scene {
         epochs: 3,
         crashes: 1,
         finds: &[Mistake::SnapshotApart, Mistake::RestoreKeepsGarbage],
+        mistake: None,
+    }
+}
+
+/// Snapshots that are repacked, forked and restored.
+fn repacked() -> Scene {
+    Scene {
+        name: "repacked-snapshots",
+        actors: &[
+            Actor::Collector,
+            Actor::Snapshots,
+            Actor::RepackSnapshots,
+            Actor::Restore,
+        ],
+        nodes: 1,
+        forks: &[&[Source::Snapshot(0)]],
+        segments: 3,
+        cuts: 4,
+        epochs: 2,
+        crashes: 0,
+        finds: &[Mistake::CopyBornLate],
         mistake: None,
     }
 }

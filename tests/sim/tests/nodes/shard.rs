@@ -3,10 +3,14 @@
 
 #[path = "shard/cut_budget.rs"]
 mod cut_budget;
+#[path = "shard/freeing_space.rs"]
+mod freeing_space;
 #[path = "shard/gc_run.rs"]
 mod gc_run;
 #[path = "shard/healing.rs"]
 mod healing;
+#[path = "shard/live_forks.rs"]
+mod live_forks;
 #[path = "shard/many_exports.rs"]
 mod many_exports;
 #[path = "driver/node.rs"]
@@ -23,6 +27,9 @@ mod shared_cache;
 mod sleeping_space;
 #[path = "shard/small_damage.rs"]
 mod small_damage;
+#[path = "shard/year.rs"]
+mod snapshot_repack;
+mod year;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -641,6 +648,25 @@ fn a_live_fork_needs_no_store_and_survives_a_kill_before_it_is_published() {
 }
 
 /// Two forks of one parent that writes on, with the store up or down, and kills and power cuts in between.
+/// Forks `vm` live. A server that has not reached the store since its start refuses that, until it has.
+async fn fork_unless_unknown(node: &Node, name: &str, is_down: bool) {
+    let wanted = MakeForkDocument {
+        name: name.to_owned(),
+        wait: Some(ForkWait::Local),
+        ..MakeForkDocument::default()
+    };
+    if let Err(refused) = node.try_fork("vm", wanted).await {
+        assert_eq!(refused.kind, ControlErrorKind::Unavailable);
+        assert_ne!(name, "child-0", "{refused:?}");
+        // Without a client, it would be detached meanwhile.
+        let _first = node.connect("child-0").await.expect("opened");
+        node.sim.set_store_outage(None, false);
+        node.sim.sleep(Duration::from_secs(60)).await;
+        node.sim.set_store_outage(None, is_down);
+        node.fork_live("vm", name).await;
+    }
+}
+
 #[test]
 fn a_live_fork_is_exact_whatever_dies_at_any_step() {
     for seed in 0..40 {
@@ -666,7 +692,7 @@ fn a_live_fork_is_exact_whatever_dies_at_any_step() {
                 }
                 if round < 2 {
                     let name = format!("child-{round}");
-                    a.fork_live("vm", &name).await;
+                    fork_unless_unknown(&a, &name, down).await;
                     forks.push((name, vm.clone()));
                 }
                 for n in 0..5 {
@@ -777,6 +803,14 @@ fn a_live_fork_whose_name_is_taken_in_the_store_ends() {
         a.drain("vm").await;
         assert_eq!(a.snapshots("vm").await, [""; 0]);
         b.drain("child").await;
+        // Nothing that was meant for the fork reaches the other volume.
+        a.connect("child").await.expect_err("the fork is lost");
+        a.try_drain("child").await.expect_err("the fork is lost");
+        let refused = purge(&a, "child", None)
+            .await
+            .expect_err("the fork is lost");
+        assert!(refused.message.contains("without `--purge`"), "{refused:?}");
+        a.try_delete("child", false).await.expect("discarded");
         let seen = a.connect("child").await.expect("the other one");
         assert_eq!(seen.access(), Access::ReadOnly);
         assert_eq!(stamp(&seen, 0).await, 5);

@@ -42,17 +42,27 @@ impl Entry {
 pub(super) type Inventory = BTreeMap<String, Entry>;
 
 impl<W: World, T: Store> Backup<'_, W, T> {
-    /// Returns the volumes of the source. Their roots must be read after this.
+    /// Returns the volumes of the source, except those of which neither store has more than a minimal tombstone. Their
+    /// roots must be read after this.
     pub(super) async fn list_source(&self) -> Result<BTreeSet<VolumeName>, VolumeError> {
         let listed = list(self.source.world(), self.source.store(), VOLUMES).await?;
         let (mut objects, mut names) = (self.objects.borrow_mut(), BTreeSet::new());
+        let (is_minimal, mut purged) = (self.source.minimal_test(), BTreeSet::new());
         for Listed { key, size } in listed {
             match root_name(&key) {
+                Some(name) if is_minimal(&name, size) => drop(purged.insert(name)),
                 Some(name) => drop(names.insert(name)),
                 None if hint::is_key(&key) => {}
                 None => objects.entry(key).or_default().source = Some(size),
             }
         }
+        let roots = self.roots.objects.borrow();
+        names.extend(purged.into_iter().filter(|name| {
+            let prefix = name.prefix();
+            let first = objects.range(prefix.clone()..).next();
+            roots.contains_key(&name.root_key())
+                || first.is_some_and(|it| it.0.starts_with(&prefix))
+        }));
         Ok(names)
     }
 

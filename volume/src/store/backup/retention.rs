@@ -16,7 +16,7 @@ use super::{Backup, list, root_name};
 use crate::format::name::{VOLUMES, VolumeName};
 use crate::format::root::{Root, State};
 use crate::store::{object, retry};
-use crate::{Bucket, FoundName, VolumeError};
+use crate::{Bucket, VolumeError};
 
 const RETENTION: &str = "backup-retention";
 const HISTORY: &str = "backup-history/";
@@ -149,7 +149,12 @@ impl<W: World> Bucket<W> {
         prefix: &str,
     ) -> Result<BTreeMap<String, UnixTime>, VolumeError> {
         let mut found = BTreeMap::new();
-        for FoundName { name, .. } in self.names_after("", usize::MAX).await? {
+        let current = self.volumes_after("", usize::MAX).await?;
+        let history = list(self.world(), self.store(), HISTORY).await?;
+        let earlier = history.iter().filter_map(|it| {
+            VolumeName::parse(it.key.strip_prefix(HISTORY)?.split_once('/')?.0).ok()
+        });
+        for name in BTreeSet::from_iter(current.into_iter().map(|it| it.name).chain(earlier)) {
             if name.as_str().starts_with(prefix)
                 && let Some(root) = Box::pin(self.copied_root(&name, |_| true)).await?
             {

@@ -27,6 +27,8 @@ const NONCE_MARK: &[u8] = b"backup";
 #[derive(Debug)]
 pub(super) struct CopiedRoots {
     pub(super) objects: RefCell<BTreeMap<String, Object>>,
+    /// The minimal tombstones, which are not in `objects` until they are needed.
+    unread: RefCell<BTreeSet<VolumeName>>,
     /// Changes of membership are written one at a time, because they share objects.
     regrouping: Semaphore,
     /// By volume. Volumes that join a group during the run are each copied with all of its members.
@@ -37,6 +39,7 @@ impl Default for CopiedRoots {
     fn default() -> Self {
         Self {
             objects: RefCell::default(),
+            unread: RefCell::default(),
             regrouping: Semaphore::new(1),
             writing: RefCell::default(),
         }
@@ -80,12 +83,7 @@ impl<W: World, T: Store> Backup<'_, W, T> {
     }
 
     async fn inspect_target(&self, marker: Bytes) -> Result<(), VolumeError> {
-        let (world, mac) = (self.source.world(), self.source.root_mac());
-        let refuse = |why: String| {
-            VolumeError::Invalid(format!(
-                "cannot back up to this store: {why}; choose an empty prefix"
-            ))
-        };
+        let world = self.source.world();
         let listed = list(world, self.target, "").await?;
         match listed.first().map(|it| &it.key) {
             None => {
@@ -100,33 +98,55 @@ impl<W: World, T: Store> Backup<'_, W, T> {
                     .bytes
                     != marker
                 {
-                    return Err(refuse("it is the backup of another store".to_owned()));
+                    return Err(refuse("it is the backup of another store"));
                 }
             }
         }
-        let inspected = stream::iter(listed).map(async |Listed { key, size }| {
-            let (name, group) = (
-                root_name(&key),
-                key.strip_prefix(GROUPS)
-                    .and_then(|it| u128::from_str_radix(it, 16).ok()),
-            );
-            if name.is_none() && group.is_none() && key != KEYRING {
-                self.objects.borrow_mut().insert(key, Entry::in_copy(size));
-                return Ok(());
-            }
-            let object = retry::get(world, self.target, &key, Part::All).await?;
-            let nonce = match (name, group) {
-                (Some(name), _) => Root::decode(&name, &object.bytes, mac).map(|it| it.nonce),
-                (_, Some(id)) => {
-                    Group::decode(Id(id.to_be_bytes()), &object.bytes, mac).map(|it| it.nonce)
+        let (is_minimal, mut mutable) = (self.source.minimal_test(), Vec::new());
+        for Listed { key, size } in listed {
+            match root_name(&key) {
+                Some(name) if is_minimal(&name, size) => {
+                    self.roots.unread.borrow_mut().insert(name);
                 }
+                None if group_id(&key).is_none() && key != KEYRING => {
+                    self.objects.borrow_mut().insert(key, Entry::in_copy(size));
+                }
+                _ => mutable.push(key),
+            }
+        }
+        self.read_all(mutable).await
+    }
+
+    /// Reads the copy's minimal tombstones of these names.
+    pub(super) async fn read_tombstones(
+        &self,
+        names: &BTreeSet<VolumeName>,
+    ) -> Result<(), VolumeError> {
+        let unread = self.roots.unread.take();
+        self.read_all(
+            unread
+                .intersection(names)
+                .map(VolumeName::root_key)
+                .collect(),
+        )
+        .await
+    }
+
+    /// Reads mutable objects of the copy, and fails if a server has written one.
+    async fn read_all(&self, keys: Vec<String>) -> Result<(), VolumeError> {
+        let (world, mac) = (self.source.world(), self.source.root_mac());
+        let inspected = stream::iter(keys).map(async |key| {
+            let object = retry::get(world, self.target, &key, Part::All).await?;
+            let nonce = match (root_name(&key), group_id(&key)) {
+                (Some(name), _) => Root::decode(&name, &object.bytes, mac).map(|it| it.nonce),
+                (_, Some(id)) => Group::decode(id, &object.bytes, mac).map(|it| it.nonce),
                 _ => Ok(marked([0; 16])),
             };
             let is_ours = match nonce {
                 // The marker shows that this is our copy, so the run replaces the object.
                 Err(VolumeError::Damaged { .. }) => true,
                 nonce => nonce
-                    .map_err(|error| refuse(error.to_string()))?
+                    .map_err(|error| refuse(&error))?
                     .starts_with(NONCE_MARK),
             };
             if !is_ours {
@@ -250,6 +270,17 @@ impl<W: World, T: Store> Backup<'_, W, T> {
         );
         Ok(())
     }
+}
+
+fn refuse(why: impl std::fmt::Display) -> VolumeError {
+    VolumeError::Invalid(format!(
+        "cannot back up to this store: {why}; choose an empty prefix"
+    ))
+}
+
+fn group_id(key: &str) -> Option<Id> {
+    let id = u128::from_str_radix(key.strip_prefix(GROUPS)?, 16).ok()?;
+    Some(Id(id.to_be_bytes()))
 }
 
 /// The root as any node may open it, without the source's journal.

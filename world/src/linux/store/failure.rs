@@ -161,6 +161,8 @@ fn kind_of_status(access: Access, status: u16, message: &str) -> StoreErrorKind 
         409 if says(&["ConditionalRequestConflict", "OperationAborted"]) => StoreErrorKind::Retry,
         409 => StoreErrorKind::Conflict,
         501 => StoreErrorKind::Unsupported,
+        // The store is full.
+        507 => StoreErrorKind::Refused,
         500..=599 => access.unclear(),
         _ => StoreErrorKind::Refused,
     }

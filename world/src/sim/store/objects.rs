@@ -43,6 +43,8 @@ pub(in crate::sim) struct Objects {
     pub(super) outage: bool,
     /// An outage in which requests hang for this long before they fail.
     pub(super) silence: Option<Spread>,
+    /// The quota for new objects.
+    pub(super) bytes_max: Option<u64>,
 }
 
 impl Objects {
@@ -54,6 +56,7 @@ impl Objects {
             stats: StoreStats::default(),
             outage: false,
             silence: None,
+            bytes_max: None,
         }
     }
 
@@ -69,6 +72,13 @@ impl Objects {
                 self.stats.creates += 1;
                 if self.entries.contains_key(&request.key) {
                     return Err(Refusal(StoreErrorKind::Conflict, "the key exists"));
+                }
+                let stored = self.entries.values().map(|it| length(&it.bytes));
+                if self
+                    .bytes_max
+                    .is_some_and(|max| stored.sum::<u64>() + length(body) > max)
+                {
+                    return Err(Refusal(StoreErrorKind::Refused, "the quota is exceeded"));
                 }
                 Ok(self.put(&request.key, body))
             }

@@ -7,14 +7,18 @@ use super::*;
 pub(super) const MIB: u64 = 1 << 20;
 
 /// A node with a cache of 64 MiB. It does not compress, so stored sizes are predictable.
-pub(super) async fn small_node(sim: &Sim, host: &str) -> Node {
+pub(super) fn small_config(host: &str) -> ShardConfig {
     let mut config = node::config(host, None, 1 << 30);
     config.cache = CacheConfig {
         chunk_bytes: Some(1 << 20),
         ..CacheConfig::new("/cache", 64 * MIB)
     };
     config.bucket.compression = glidefs_volume::Compression::None;
-    start_with(sim, sim.host(host), config).await
+    config
+}
+
+pub(super) async fn small_node(sim: &Sim, host: &str) -> Node {
+    start_with(sim, sim.host(host), small_config(host)).await
 }
 
 pub(super) async fn fill(node: &Node, name: &str, mib: u64, stamp: u8) -> Device {
