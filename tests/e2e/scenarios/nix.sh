@@ -72,7 +72,7 @@ blixard cluster drain n2
 eventually on 1 nix-store --delete "$runner"
 cp "$narinfo" new.narinfo && cp old.narinfo "$narinfo"
 blixard vm start web --no-wait
-eventually shows 'lacks a signature by a trusted key' blixard describe web
+eventually shows 'because it lacks a' blixard describe web
 cp new.narinfo "$narinfo"
 blixard vm sleep web
 blixard vm start web
