@@ -289,8 +289,11 @@ async fn repack_snapshots<W: World>(
                 .await
                 .map_err(failed)?;
         } else {
+            let before = volume.snapshots();
             report.repacked = match Box::pin(volume.repack_snapshots()).await {
-                // A snapshot may have been deleted meanwhile, and a damaged one must not stop the rest of the run.
+                // The next run sees the snapshots that are left.
+                Err(error) if error.is_missing() && volume.snapshots() != before => break,
+                // A damaged snapshot must not stop the rest of the run.
                 Err(error) if error.is_unreadable() => {
                     tracing::warn!(export = export.name(), %error, "the snapshots were not repacked");
                     break;

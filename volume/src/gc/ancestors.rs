@@ -24,6 +24,10 @@ impl<W: World> Volume<W> {
     /// Selects the ancestors whose flattening frees space. Returns the `keep` for [`Self::flatten`], if there are any.
     pub async fn select_wasteful_ancestors(&self) -> Result<Option<usize>, VolumeError> {
         let root = Box::new(self.inner.state.borrow().stored.root.clone());
+        match Box::pin(self.find_flat_snapshots(&root)).await {
+            Err(error) if error.is_unreadable() => {}
+            found => found?,
+        }
         let mut held = BTreeMap::new();
         for ancestor in root.volumes[1..]
             .iter()

@@ -30,9 +30,10 @@ use crate::gc::maintenance::MaintenanceConfig;
 use crate::gc::repack::{Moved, PAGES_MAX, walk};
 use crate::map::compact::{CompactionThresholds, MergeInput};
 use crate::map::runs::{Map, Run};
+use crate::store::bucket::load_map;
 use crate::store::reader::Reader;
 use crate::store::retry;
-use crate::{Hold, Now, Volume, VolumeError};
+use crate::{Hold, Now, ObjectRef, Volume, VolumeError};
 
 /// What one pass did.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -212,6 +213,34 @@ impl<W: World> Volume<W> {
         {
             let flat_maps = &mut self.inner.state.borrow_mut().flattening.flat_maps;
             flat_maps.extend(ancestors.into_iter().map(|it| (index, it)));
+        }
+        Ok(())
+    }
+
+    /// Finds the snapshots that an earlier process has repacked without an ancestor. Stops at the first that needs it.
+    pub(crate) async fn find_flat_snapshots(&self, root: &Root) -> Result<(), VolumeError> {
+        let reader = self.reader(&self.inner.state.borrow());
+        for (named, from) in unnamed(root) {
+            let ancestor = BTreeSet::from([Id(named.volume)]);
+            let contents = root.snapshots.iter().map(|it| &it.content);
+            for content in contents.filter(|it| it.cut_seq <= from) {
+                let is_own = |it: &ObjectRef| it.volume == root.volume && content.tail.is_empty();
+                let Some(index) = content.map.filter(is_own) else {
+                    break;
+                };
+                let is_flat = || {
+                    let flattening = &self.inner.state.borrow().flattening;
+                    flattening.flat_maps.contains(&(index.id, named.volume))
+                };
+                let runs = load_map(&reader, Some(&index)).await?.runs;
+                // A scan of several runs would skip the extents that they hide.
+                if !is_flat() && runs.len() <= 1 {
+                    Box::pin(self.note_flat(&reader, index.id, runs, &ancestor)).await?;
+                }
+                if !is_flat() {
+                    break;
+                }
+            }
         }
         Ok(())
     }

@@ -295,8 +295,8 @@ impl<W: World, T: Store> Backup<'_, W, T> {
 
     /// Removes the new snapshots that the copy cannot have whole. Fails if that holds for the current data.
     fn report_faults(&self, root: &mut Root, faults: &Faults) -> Result<(), VolumeError> {
-        let before = self.copied_root(&root.name).map(|it| it.snapshots);
-        let before = before.unwrap_or_default();
+        let before = self.copied_root(&root.name);
+        let before = before.filter(|it| it.volume == root.volume);
         for (snapshot, fault) in faults {
             let state = match snapshot {
                 Some(snapshot) => format!("{}@{snapshot}", root.name),
@@ -310,8 +310,9 @@ impl<W: World, T: Store> Backup<'_, W, T> {
                 self.report.borrow_mut().failed.insert(state, why);
             } else {
                 self.fail(&state, &fault.error);
-                root.snapshots
-                    .retain(|it| Some(&it.name) != snapshot.as_ref() || before.contains(it));
+                if !keep_copied(root, snapshot.as_deref(), before.as_ref()) {
+                    return Err(fault.error.clone());
+                }
             }
         }
         match faults.get(&None).filter(|it| !it.is_copied) {
@@ -319,6 +320,25 @@ impl<W: World, T: Store> Backup<'_, W, T> {
             None => Ok(()),
         }
     }
+}
+
+/// Replaces a damaged snapshot with the copy's version, which is older if it has been repacked, or else removes it. Returns `false`
+/// if that version may need an ancestor that `root` has dropped.
+fn keep_copied(root: &mut Root, snapshot: Option<&str>, before: Option<&Root>) -> bool {
+    let mut all = root.snapshots.iter();
+    let Some(at) = all.position(|it| Some(it.name.as_str()) == snapshot) else {
+        return true;
+    };
+    let damaged = root.snapshots.remove(at);
+    let Some(before) = before else {
+        return true;
+    };
+    let Some(copied) = before.snapshots.iter().find(|it| it.id == damaged.id) else {
+        return true;
+    };
+    root.snapshots.insert(at, copied.clone());
+    let is_listed = |id| root.volumes.iter().any(|it| it.volume == id);
+    *copied == damaged || before.volumes.iter().all(|it| is_listed(it.volume))
 }
 
 fn root_name(key: &str) -> Option<VolumeName> {

@@ -2,6 +2,7 @@
 
 mod busy;
 mod damage;
+mod repacked;
 mod restore;
 
 use super::collect::{collect, compact_all, fork, overwrite};

@@ -1,11 +1,11 @@
 //! Reconstructs lost parts of a map from the other objects. Objects do not record their order, so this is a best guess.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use blockcache::{Epoch, Id, PageRange};
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use world::{StoreErrorKind, World};
 
 use super::readable;
@@ -13,7 +13,7 @@ use crate::format::container::{Kind, TRAILER_BYTES, reference_of};
 use crate::format::extent::VOLUME_PAGES_MAX;
 use crate::format::name::{VOLUMES, object_key};
 use crate::format::root::Root;
-use crate::gc::ledger::{Dead, Ledger};
+use crate::gc::ledger::{Dead, Ledger, ObjectId};
 use crate::gc::ledger_store::entries;
 use crate::map::leaf::Directory;
 use crate::map::lookup::{READS_MAX, gaps};
@@ -71,18 +71,36 @@ impl<W: World> Layer<W> {
         Ok(layers)
     }
 
-    async fn newest_index(&self, cut_max: u64) -> Result<Option<Map>, VolumeError> {
-        let mut maps = stream::iter(self.objects(Kind::MapIndex).await?)
+    fn indexes(&self, all: Vec<ObjectRef>) -> impl Stream<Item = Result<Map, VolumeError>> {
+        stream::iter(all)
             .map(async |it| readable(load_map(&self.reader, Some(&it)).await))
-            .buffered(READS_MAX);
+            .buffered(READS_MAX)
+            .try_filter_map(|it| std::future::ready(Ok(it.ok())))
+    }
+
+    async fn newest_index(&self, cut_max: u64) -> Result<Option<Map>, VolumeError> {
+        let mut maps = Box::pin(self.indexes(self.objects(Kind::MapIndex).await?));
         let mut newest: Option<Map> = None;
         while let Some(map) = maps.try_next().await? {
             newest = newest
                 .into_iter()
-                .chain(map.ok().filter(|it| it.birth <= cut_max))
-                .max_by_key(|it| it.birth);
+                .chain(Some(map).filter(|it| it.birth <= cut_max))
+                .max_by_key(|it| (it.birth, has_predecessor(it)));
         }
         Ok(newest)
+    }
+
+    /// The objects of repacked snapshots. Their maps were written late, but have old contents.
+    async fn repacked(&self) -> Result<BTreeSet<ObjectId>, VolumeError> {
+        let mut maps = Box::pin(self.indexes(self.objects(Kind::MapIndex).await?));
+        let mut objects = BTreeSet::new();
+        while let Some(map) = maps.try_next().await? {
+            if !has_predecessor(&map) {
+                let live = Box::pin(entries(&self.reader, &map.ledger)).await?.live;
+                objects.extend(live.iter().map(|it| it.id));
+            }
+        }
+        Ok(objects)
     }
 
     /// Every object that the tail or the ledger lists, with the cuts that reference it.
@@ -115,6 +133,11 @@ impl<W: World> Layer<W> {
         ))
         .await
     }
+}
+
+/// Each index lists the previous one as dead. Only a volume's first, and that of a repacked snapshot, have no dead objects.
+fn has_predecessor(map: &Map) -> bool {
+    map.ledger.totals().dead_objects > 0
 }
 
 /// Replaces the `lost` map index: the runs of the newest surviving index, under the map parts that were written since.
@@ -170,18 +193,19 @@ async fn newer_parts<W: World>(
     ledger: &Ledger,
 ) -> Result<Vec<Part>, VolumeError> {
     let reader = &layer.reader;
-    let later: std::collections::BTreeSet<_> = Box::pin(layer.history())
+    let later: BTreeSet<_> = Box::pin(layer.history())
         .await?
         .iter()
         .filter(|it| it.birth > layer.cut)
         .map(|it| it.id)
         .collect();
     let older = entries(reader, ledger).await?;
-    let is_older =
-        |id| older.live.iter().any(|it| it.id == id) || older.dead.iter().any(|it| it.id == id);
+    let mut known = Box::pin(layer.repacked()).await?;
+    known.extend(older.live.iter().map(|it| it.id));
+    known.extend(older.dead.iter().map(|it| it.id));
     let mut parts = Vec::new();
     'parts: for directory in layer.objects(Kind::MapPart).await? {
-        if !is_older(directory.id)
+        if !known.contains(&directory.id)
             && let Ok(plain) = readable(reader.index(Kind::MapPart, &directory).await)?
             && let Ok(Directory { leaves, .. }) =
                 Directory::parse(PageRange::new(0, VOLUME_PAGES_MAX), &plain)

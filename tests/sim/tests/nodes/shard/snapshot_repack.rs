@@ -178,6 +178,28 @@ fn a_fork_with_snapshots_releases_its_purged_parent_in_one_run() {
     });
 }
 
+#[test]
+fn a_parent_that_a_reader_has_kept_is_released_after_a_restart() {
+    simulate(1, |sim| async move {
+        let (node, mut states) = (small_node(&sim, "a").await, States::default());
+        states.run(&node, "db", 1..=12).await;
+        fork_snapshot(&node, &mut states, "day-12", "restored").await;
+        purge(&node, "db", None).await.unwrap();
+        states.0.retain(|name, _| !name.starts_with("db@"));
+        states.run(&node, "restored", 13..=20).await;
+        let reader = node.connect("restored@day-17").await.unwrap();
+        collect(&node, "restored").await;
+        reads(&reader, &states.0["restored@day-17"]).await;
+        drop(reader);
+        node.shard.shutdown(Drain::Everything).await;
+        let has_parent = || sim.keys().iter().any(|it| it.starts_with("nbd/db/seg/"));
+        assert!(has_parent());
+        collect(&small_node(&sim, "b").await, "restored").await;
+        assert!(!has_parent());
+        states.verify(&sim, "c").await;
+    });
+}
+
 /// As with read-only credentials.
 #[test]
 fn a_reader_without_a_pin_follows_its_snapshot() {
