@@ -21,6 +21,9 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(10);
+/// In a rolling restart, a request can be cut off by several nodes in turn.
+const RETRIES_MAX: u32 = 4;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Api {
@@ -54,17 +57,20 @@ impl Api {
             || path
                 .split(['?', '&'])
                 .any(|it| it.starts_with("request_id="));
-        let (path, started) = (self.scoped(path), tokio::time::Instant::now());
-        match Box::pin(self.client.ask(method.clone(), &path, body)).await {
-            // A node that stops ends its requests, and the next connection goes to another.
-            Err(ClientError::Unreachable { .. })
-                if self.context.is_some()
-                    && is_repeatable
-                    && started.elapsed() < CONNECT_WAIT_MAX =>
-            {
-                Box::pin(self.client.ask(method, &path, body)).await
+        let may_retry = self.context.is_some() && is_repeatable;
+        let (path, mut retries) = (self.scoped(path), 0);
+        loop {
+            let started = tokio::time::Instant::now();
+            match Box::pin(self.client.ask(method.clone(), &path, body)).await {
+                // A node that stops ends its requests, and the next connection goes to another.
+                Err(ClientError::Unreachable { .. })
+                    if may_retry
+                        && retries < RETRIES_MAX
+                        && started.elapsed() < CONNECT_WAIT_MAX => {}
+                response => return response,
             }
-            response => response,
+            retries += 1;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
@@ -250,9 +256,34 @@ impl Dial for TlsDialer {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_repeatable_request_is_sent_again_after_several_nodes_cut_it_off() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+        for (path, succeeds) in [("/v1/vms?request_id=1", true), ("/v1/vms", false)] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let mut api = Api::from(Client {
+                address: Address::Tcp(listener.local_addr().unwrap().to_string()),
+                token: None,
+            });
+            api.context = Some("remote".parse().unwrap());
+            tokio::spawn(async move {
+                for response in ["", "", "HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n7"] {
+                    let mut stream = listener.accept().await.unwrap().0;
+                    assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+                    stream.write_all(response.as_bytes()).await.unwrap();
+                }
+            });
+            let response = api.ask::<u8>(Method::POST, path, None).await;
+            assert_eq!(response.ok(), succeeds.then_some(7));
+        }
+    }
+
     #[test]
     fn a_token_is_only_sent_over_tls() {
-        let address = |url| super::server(url).map(|it| it.1);
+        let address = |url| server(url).map(|it| it.1);
         assert_eq!(address("node-1:7443").unwrap(), "node-1:7443");
         assert_eq!(address("https://[::1]/ui/").unwrap(), "[::1]:443");
         assert_eq!(address("http://node-1:7443"), None);
