@@ -47,7 +47,10 @@ pub(super) fn read(text: &str, given: &Variables, recipe: &mut Recipe) -> Result
         given,
         global: None,
         earlier: Vec::new(),
-        current: Draft::default(),
+        current: Draft {
+            known: platform_arguments(given),
+            ..Draft::default()
+        },
     };
     parsed
         .instructions
@@ -65,6 +68,24 @@ pub(super) fn read(text: &str, given: &Variables, recipe: &mut Recipe) -> Result
     let last = recipe.stages.pop().unwrap_or_default();
     (recipe.from, recipe.steps) = (last.from, last.steps);
     Ok(())
+}
+
+/// The arguments that Docker defines before the first `FROM`.
+fn platform_arguments(given: &Variables) -> Variables {
+    let parts = [
+        ("PLATFORM", "linux/amd64"),
+        ("OS", "linux"),
+        ("ARCH", "amd64"),
+        ("VARIANT", ""),
+    ];
+    let all = ["BUILD", "TARGET"].into_iter().flat_map(|side| {
+        parts.map(|(part, default)| {
+            let name = format!("{side}{part}");
+            let value = given.get(&name).map_or(default, String::as_str);
+            (name, value.to_owned())
+        })
+    });
+    all.collect()
 }
 
 /// The stage `last`, after those that it needs files of. Their copies are renumbered.
@@ -426,6 +447,18 @@ mod tests {
         assert_eq!(
             (&*recipe.from, serde_json::json!(recipe.steps[1..])),
             ("python:3", expected)
+        );
+    }
+
+    #[test]
+    fn the_platform_is_known_to_from_and_to_a_stage_that_declares_it() {
+        let recipe = recipe("ARG BUILDOS\nFROM go:$BUILDOS-$BUILDARCH\nARG TARGETARCH").unwrap();
+        assert_eq!(
+            (&*recipe.from, serde_json::json!(recipe.steps[1..])),
+            (
+                "go:linux-amd64",
+                serde_json::json!([{"arg": {"TARGETARCH": "amd64"}}])
+            )
         );
     }
 
