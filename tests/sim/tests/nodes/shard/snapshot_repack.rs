@@ -160,15 +160,21 @@ fn a_repacked_snapshot_is_restored_and_repacked_again() {
     }
 }
 
-#[test]
-fn a_fork_with_snapshots_releases_its_purged_parent_in_one_run() {
-    simulate(1, |sim| async move {
-        let (node, mut states) = (small_node(&sim, "a").await, States::default());
+/// `restored` is a fork of the purged `db`, and has run for eight days since.
+async fn restored_into_a_fork(sim: &Sim) -> (Node, States) {
+        let (node, mut states) = (small_node(sim, "a").await, States::default());
         states.run(&node, "db", 1..=12).await;
         fork_snapshot(&node, &mut states, "day-12", "restored").await;
         purge(&node, "db", None).await.unwrap();
         states.0.retain(|name, _| !name.starts_with("db@"));
         states.run(&node, "restored", 13..=20).await;
+    (node, states)
+}
+
+#[test]
+fn a_fork_with_snapshots_releases_its_purged_parent_in_one_run() {
+    simulate(1, |sim| async move {
+        let (node, states) = Box::pin(restored_into_a_fork(&sim)).await;
         collect(&node, "restored").await;
         let mut keys = sim.keys().into_iter();
         assert!(keys.all(|it| !it.starts_with("nbd/db/seg/")));
@@ -181,12 +187,7 @@ fn a_fork_with_snapshots_releases_its_purged_parent_in_one_run() {
 #[test]
 fn a_parent_that_a_reader_has_kept_is_released_after_a_restart() {
     simulate(1, |sim| async move {
-        let (node, mut states) = (small_node(&sim, "a").await, States::default());
-        states.run(&node, "db", 1..=12).await;
-        fork_snapshot(&node, &mut states, "day-12", "restored").await;
-        purge(&node, "db", None).await.unwrap();
-        states.0.retain(|name, _| !name.starts_with("db@"));
-        states.run(&node, "restored", 13..=20).await;
+        let (node, states) = Box::pin(restored_into_a_fork(&sim)).await;
         let reader = node.connect("restored@day-17").await.unwrap();
         collect(&node, "restored").await;
         reads(&reader, &states.0["restored@day-17"]).await;
