@@ -78,6 +78,12 @@ pub struct Recipe {
     pub uncached_from: Option<usize>,
     /// A shell command that succeeds once the template's command is ready.
     pub ready: Option<String>,
+    /// Like `ready`, which overrides it, but the build succeeds without it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub healthcheck: Option<String>,
+    /// By ID, for [`MountKind::Secret`]. They are neither stored nor a part of a cache key.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, crate::function::SecretValue>,
     pub cpus: Option<u32>,
     pub memory_mb: Option<u64>,
     /// Disk space in addition to the size of the base.
@@ -139,6 +145,49 @@ pub enum Step {
     StopSignal(String),
     /// Paths whose data must be on a disk of its own.
     Volume(Vec<String>),
+    /// Deletes the files of the base.
+    Scratch,
+    /// Lasts until the next [`Step::Run`] has ended.
+    Mount(Mount),
+}
+
+/// A `RUN --mount`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct Mount {
+    pub kind: MountKind,
+    /// Names the secret or the cache.
+    pub id: String,
+    /// Empty for a secret that is only a variable.
+    pub target: String,
+    /// The variable that gets the secret.
+    pub env: Option<String>,
+    /// `UID:GID`, and the mode in octal. Neither applies to a bind mount.
+    pub owner: String,
+    pub mode: String,
+    pub is_read_only: bool,
+    /// The step fails without this secret.
+    pub is_required: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MountKind {
+    /// What an earlier step has copied to [`Mount::bind_source`].
+    #[default]
+    Bind,
+    /// A directory that the steps of a stage share, and that the result does not have.
+    Cache,
+    Secret,
+    Tmpfs,
+}
+
+impl Mount {
+    pub fn bind_source(&self) -> String {
+        format!("/.blixard/mounts/bind-{}", self.id)
+    }
 }
 
 impl SandboxConfig {

@@ -53,10 +53,18 @@ impl Api {
         path: &str,
         body: Option<&Value>,
     ) -> Result<T, ClientError> {
-        let is_repeatable = method == Method::GET
-            || path
-                .split(['?', '&'])
-                .any(|it| it.starts_with("request_id="));
+        let is_repeatable = method == Method::GET;
+        self.request(method, path, body, is_repeatable).await
+    }
+
+    /// A repeatable request to a remote cluster is sent again if a node cuts it off.
+    pub(crate) async fn request<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+        is_repeatable: bool,
+    ) -> Result<T, ClientError> {
         let may_retry = self.context.is_some() && is_repeatable;
         let (path, mut retries) = (self.scoped(path), 0);
         loop {
@@ -262,7 +270,7 @@ mod tests {
     async fn only_a_repeatable_request_is_sent_again_after_several_nodes_cut_it_off() {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-        for (path, succeeds) in [("/v1/vms?request_id=1", true), ("/v1/vms", false)] {
+        for is_idempotent in [true, false] {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let mut api = Api::from(Client {
                 address: Address::Tcp(listener.local_addr().unwrap().to_string()),
@@ -276,8 +284,16 @@ mod tests {
                     stream.write_all(response.as_bytes()).await.unwrap();
                 }
             });
-            let response = api.ask::<u8>(Method::POST, path, None).await;
-            assert_eq!(response.ok(), succeeds.then_some(7));
+            let context = crate::Context {
+                node: api,
+                json: false,
+            };
+            let response: Result<u8, _> = if is_idempotent {
+                context.ask(Method::POST, "/v1/apply", None).await
+            } else {
+                context.node.ask(Method::POST, "/v1/tokens", None).await
+            };
+            assert_eq!(response.ok(), is_idempotent.then_some(7));
         }
     }
 

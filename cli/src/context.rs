@@ -164,7 +164,7 @@ impl Context {
         .await
     }
 
-    /// Sends an idempotent request, and retries while the cluster is unavailable or limits the rate.
+    /// Sends an idempotent request, and retries while the cluster is unavailable, limits the rate or restarts its nodes.
     pub(crate) async fn ask<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -173,7 +173,7 @@ impl Context {
     ) -> Result<T, ClientError> {
         let started = Instant::now();
         loop {
-            match self.node.ask(method.clone(), path, body).await {
+            match self.node.request(method.clone(), path, body, true).await {
                 Err(ClientError::Refused {
                     status: StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS,
                     ..

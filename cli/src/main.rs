@@ -4,6 +4,7 @@ mod actions;
 mod cluster;
 mod connection;
 mod context;
+mod deadline;
 mod host;
 mod input;
 mod kind;
@@ -370,6 +371,7 @@ type Ended = Result<(), Failure>;
 
 fn main() -> ExitCode {
     let matches = verbs::parse(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
+    deadline::enforce(&matches);
     match run(&matches) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

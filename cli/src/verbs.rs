@@ -21,7 +21,7 @@ const UPDATED: &str = "updated";
 const SET: &str = "set-field";
 const UNSET: &str = "unset-field";
 const SELECTOR: &str = "label-selector";
-const TIMEOUT: &str = "deletion-timeout";
+pub(crate) const TIMEOUT: &str = "deletion-timeout";
 const FILE: &str = "deleted-file";
 
 /// The whole command tree.
@@ -117,7 +117,7 @@ fn with_deletion_flags(mut command: Command) -> Command {
                 .help("Do not ask for confirmation"),
         );
     }
-    if lacks(&command, "timeout") {
+    if lacks(&command, "timeout") && lacks(&command, crate::deadline::TIMEOUT) {
         let timeout = Arg::new(TIMEOUT)
             .long("timeout")
             .value_name("DURATION")

@@ -20,7 +20,7 @@ pub(crate) struct Wait {
     #[arg(long)]
     pub(crate) no_wait: bool,
     /// Stop waiting after this long (90, 90s, 10m); the operation continues
-    #[arg(long, value_name = "DURATION", default_value_t = 120, value_parser = input::seconds)]
+    #[arg(id = crate::deadline::TIMEOUT, long = "timeout", value_name = "DURATION", default_value_t = 120, value_parser = input::seconds)]
     pub(crate) timeout: u64,
 }
 

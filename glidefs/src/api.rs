@@ -603,6 +603,7 @@ async fn meters(State(api): State<Api>) -> Answer<MetersDocument> {
 
 fn damage_routes() -> Router<Api> {
     Router::new()
+        .route("/api/exports/{name}/flatten", post(placement::flatten))
         .route("/api/exports/{name}/heal", post(placement::heal))
         .route(
             "/api/scrub",

@@ -23,14 +23,15 @@ pub use glidefs_client::types::{
     AcceptLossDocument, CacheSetting, CachedDocument, CollectedDocument, ConfirmDocument,
     DamageDocument, DataKeyDocument, DeleteQuery, DiffDocument, DiffQuery, DurabilityDocument,
     DurabilityLevel, DurabilityMode, DurabilityStatus, EndGroupQuery, ExportDocument,
-    FenceDocument, ForkDocument, ForkGroupDocument, ForkWait, ForkedDocument, FormGroupDocument,
-    FormatsDocument, GcDocument, GroupDocument, GroupNameDocument, GroupSnapshotDocument,
-    GuestDocument, HealDocument, HealedDocument, HolderDocument, IoDocument, LimitsDocument,
-    MakeForkDocument, OperationDocument, OperationState, PrepareDocument, PromoteDocument,
-    PruneQuery, PutDocument, RegroupDocument, RegroupedDocument, RenewDataDocument,
-    RestoreDocument, RootDocument, SalvageDocument, SalvageKind, SalvageRange, SalvageRanges,
-    ScrubDocument, ScrubSetting, ServerDocument, SetDurability, SetDurabilityDocument,
-    SnapshotDocument, SpaceDocument, TakeSnapshotDocument, WarmDocument, WarmState, WarmUpDocument,
+    FenceDocument, FlattenDocument, ForkDocument, ForkGroupDocument, ForkWait, ForkedDocument,
+    FormGroupDocument, FormatsDocument, GcDocument, GroupDocument, GroupNameDocument,
+    GroupSnapshotDocument, GuestDocument, HealDocument, HealedDocument, HolderDocument, IoDocument,
+    LimitsDocument, MakeForkDocument, OperationDocument, OperationState, PrepareDocument,
+    PromoteDocument, PruneQuery, PutDocument, RegroupDocument, RegroupedDocument,
+    RenewDataDocument, RestoreDocument, RootDocument, SalvageDocument, SalvageKind, SalvageRange,
+    SalvageRanges, ScrubDocument, ScrubSetting, ServerDocument, SetDurability,
+    SetDurabilityDocument, SnapshotDocument, SpaceDocument, TakeSnapshotDocument, WarmDocument,
+    WarmState, WarmUpDocument,
 };
 pub use member::MemberRequest;
 pub use placement::PlacementRequest;

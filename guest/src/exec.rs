@@ -85,16 +85,22 @@ pub(crate) fn open_streams(
             [(stdout.0, false), (stderr.0, true)].map(|it| (OwnedFd::from(it.0).into(), it.1));
         return Ok((OwnedFd::from(stdin.1).into(), outputs.into()));
     };
-    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-    let ours = File::from(openpt(flags)?);
-    unlockpt(&ours)?;
+    let (ours, theirs) = open_terminal()?;
     kernel::resize(&ours, size)?;
-    let theirs = ioctl_tiocgptpeer(&ours, flags)?;
     command
         .stdin(theirs.try_clone()?)
         .stdout(theirs.try_clone()?)
         .stderr(theirs);
     Ok((ours.try_clone()?, vec![(ours, false)]))
+}
+
+/// Returns our side of a pseudoterminal, and the command's.
+pub(crate) fn open_terminal() -> io::Result<(File, File)> {
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let ours = File::from(openpt(flags)?);
+    unlockpt(&ours)?;
+    let theirs = ioctl_tiocgptpeer(&ours, flags)?;
+    Ok((ours, theirs.into()))
 }
 
 /// Copies output until it ends or the child has exited. Leaves the pipes that a background process keeps open.

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use blixard_guest::archive;
 use blixard_guest::protocol::{
-    AGENT, DATA_BYTES_MAX, Message, PORT, Request, STOP_FUNCTION, WATCH,
+    AGENT, DATA_BYTES_MAX, Message, OUTPUT, PORT, Request, STOP_FUNCTION, WATCH,
 };
 use session::{Input, Session};
 
@@ -101,6 +101,9 @@ fn handle(request: Request, input: Input, session: &Session) -> io::Result<u8> {
         // Handle this in-process. A new process would touch pages that the guest has to fetch after each resume.
         Request::Exec { process, .. } if process.command == [AGENT, WATCH] => {
             workload::watch(input, session)?;
+        }
+        Request::Exec { process, .. } if process.command == [AGENT, OUTPUT] => {
+            workload::relay_output(input, session)?;
         }
         Request::Exec { process, .. } if process.command == [AGENT, STOP_FUNCTION] => {
             function::stop()?;

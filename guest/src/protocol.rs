@@ -23,6 +23,9 @@ pub const AGENT: &str = "/proc/self/exe";
 /// The subcommand that prints a line of JSON for each change of the workload, or `null` if there is none. Any input
 /// confirms that the last line is recorded.
 pub const WATCH: &str = "watch";
+/// The subcommand that prints the workload's output, instead of the console. Its input confirms how many bytes are stored, as
+/// big-endian `u32` values. It ends at once if there is no workload.
+pub const OUTPUT: &str = "output";
 /// The subcommand that kills a function's runtime. The next start or invocation runs the VM's own [`Process`] instead.
 pub const STOP_FUNCTION: &str = "stop-function";
 

@@ -12,12 +12,13 @@ use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::net::Shutdown;
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use blixard_guest::protocol::{Message, Process};
+use blixard_guest::protocol::{DATA_BYTES_MAX, Message, Process};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 use serde::Deserialize;
@@ -85,7 +86,7 @@ pub(crate) fn supervise() -> io::Result<()> {
         status: Status::default(),
         image: process::read_config(IMAGE_CONFIG),
         vm: process::read_config(VM_CONFIG),
-        output: output::Output::start()?,
+        output: output::Output::start(Path::new(IMAGE_CONFIG).exists())?,
         kill_at: None,
     };
     loop {
@@ -117,14 +118,21 @@ pub(crate) fn supervise() -> io::Result<()> {
     }
 }
 
-/// Makes the workload's user the owner of the secret files, which only their owner can read.
+/// Makes the workload's user the owner of the secret files. Root may start workers as any user, so all can read its files.
 fn give_secrets() -> io::Result<()> {
     if !Path::new(HAS_SECRETS).exists() {
         return Ok(());
     }
     let user = process::default_user()?;
-    fs::read_dir(SECRETS)?
-        .try_for_each(|it| std::os::unix::fs::lchown(it?.path(), Some(user.uid), Some(user.gid)))
+    let mode = if user.uid == 0 { 0o444 } else { 0o400 };
+    for entry in fs::read_dir(SECRETS)? {
+        let entry = entry?;
+        std::os::unix::fs::lchown(entry.path(), Some(user.uid), Some(user.gid))?;
+        if entry.file_type()?.is_file() {
+            fs::set_permissions(entry.path(), fs::Permissions::from_mode(mode))?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns when the workload has ended.
@@ -140,20 +148,42 @@ pub(crate) fn stop() -> io::Result<()> {
 }
 
 /// Connects a session to the supervisor.
-pub(crate) fn watch(mut input: Input, session: &Session) -> io::Result<()> {
+pub(crate) fn watch(input: Input, session: &Session) -> io::Result<()> {
     session.send(Message::Opened)?;
-    let mut output = session.writer(Message::Data);
     if !Path::new(EXPECTED).exists() {
-        return output.write_all(b"null\n");
+        return session.writer(Message::Data).write_all(b"null\n");
     }
-    while !Path::new(SOCKET).exists() && !input.ends_within(CONNECT_INTERVAL) {}
-    let stream = UnixStream::connect(SOCKET)?;
+    // The host must not send `STOP`.
+    relay(SOCKET, input, session, |input, socket| {
+        while matches!(input.read(&mut [0]), Ok(1)) && socket.write_all(b".").is_ok() {}
+    })
+}
+
+/// Makes a session the receiver of the workload's output.
+pub(crate) fn relay_output(input: Input, session: &Session) -> io::Result<()> {
+    session.send(Message::Opened)?;
+    if !Path::new(EXPECTED).exists() {
+        return Ok(());
+    }
+    relay(output::SOCKET, input, session, |input, socket| {
+        drop(io::copy(input, socket));
+    })
+}
+
+/// Copies from a socket of the supervisor to the session, while `reply` handles the other direction.
+fn relay(
+    path: &str,
+    mut input: Input,
+    session: &Session,
+    reply: fn(&mut Input, &mut UnixStream),
+) -> io::Result<()> {
+    while !Path::new(path).exists() && !input.ends_within(CONNECT_INTERVAL) {}
+    let stream = UnixStream::connect(path)?;
     let (mut writer, closer) = (stream.try_clone()?, stream.try_clone()?);
     session.on_close(move || drop(closer.shutdown(Shutdown::Both)));
-    small_thread().spawn(move || {
-        while matches!(input.read(&mut [0]), Ok(1)) && writer.write_all(b".").is_ok() {}
-    })?;
-    io::copy(&mut &stream, &mut output).map(drop)
+    small_thread().spawn(move || reply(&mut input, &mut writer))?;
+    let mut reader = io::BufReader::with_capacity(DATA_BYTES_MAX, stream);
+    io::copy(&mut reader, &mut session.writer(Message::Data)).map(drop)
 }
 
 impl Supervisor {
@@ -228,11 +258,9 @@ impl Supervisor {
             });
         let (mut command, namespace) = prepared.map_err(|error| (EXIT_SETUP_FAILED, error))?;
         kernel::start_in_new_session(&mut command);
-        if matches!(namespace, Namespace::New) {
-            self.output
-                .capture(&mut command)
-                .map_err(|error| (EXIT_SETUP_FAILED, error))?;
-        }
+        self.output
+            .capture(&mut command)
+            .map_err(|error| (EXIT_SETUP_FAILED, error))?;
         let child = kernel::spawn(&mut command, &namespace).map_err(|error| {
             (
                 launch_code(&error),

@@ -43,7 +43,7 @@ pub(crate) enum Command {
     Run {
         name: Name,
         /// Stop waiting after this long; the backup continues
-        #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = input::seconds)]
+        #[arg(id = crate::deadline::TIMEOUT, long = "timeout", value_name = "DURATION", default_value = "1d", value_parser = input::seconds)]
         timeout: u64,
     },
     /// List the backups of VMs and volumes, also of deleted ones

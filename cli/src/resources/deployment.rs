@@ -57,7 +57,7 @@ pub(crate) struct Target {
     #[arg(long)]
     no_wait: bool,
     /// Stop waiting after this long; the rollout continues
-    #[arg(long, value_name = "DURATION", default_value = "30m", value_parser = input::seconds)]
+    #[arg(id = crate::deadline::TIMEOUT, long = "timeout", value_name = "DURATION", default_value = "30m", value_parser = input::seconds)]
     timeout: u64,
 }
 

@@ -146,6 +146,12 @@ impl<'a> Export<'a> {
             .with(&HealDocument { objects })
     }
 
+    /// Copies data from the ancestors that a fork refers to least, until at most this many remain.
+    pub fn flatten(self, ancestors: usize) -> Call<FlattenDocument> {
+        self.call(Method::POST, "/flatten")
+            .with(&FlattenDocument { ancestors })
+    }
+
     pub fn set_cached_whole(self, whole: bool) -> Call<CacheSetting> {
         self.call(Method::PUT, "/cache")
             .with(&CacheSetting { whole })

@@ -57,6 +57,7 @@ const ROUTES: &[(&str, &str, Schema, Schema, Schema)] = &[
     ("post /api/exports/{name}/accept-loss", "Accept missing writes", of::<JournalQuery>, of::<AcceptLossDocument>, EXPORT),
     ("get /api/exports/{name}/metrics", "Get an export's metrics", NONE, NONE, of::<MetricsDocument>),
     ("get /api/exports/{name}/cache", "Measure cached data", NONE, NONE, of::<CachedDocument>),
+    ("post /api/exports/{name}/flatten", "Limit the ancestors of a fork", NONE, of::<FlattenDocument>, of::<FlattenDocument>),
     ("post /api/exports/{name}/heal", "Upload damaged data again from the cache", NONE, of::<HealDocument>, of::<HealedDocument>),
     ("put /api/exports/{name}/cache", "Set whether an export is cached whole", NONE, of::<CacheSetting>, of::<CacheSetting>),
     ("get /api/exports/{name}/durability", "Show the durability", NONE, NONE, of::<DurabilityStatus>),

@@ -7,9 +7,9 @@ use axum::extract::{Path, Query, State};
 use super::{Answer, Api, Body, Name, parse};
 use crate::control::{
     CacheSetting, CachedDocument, ConfirmDocument, DiffDocument, DiffQuery, DurabilityDocument,
-    DurabilityStatus, ExportDocument, FormatsDocument, GuestDocument, HealedDocument,
-    PlacementRequest, Reply, Request, RootDocument, ScrubDocument, ScrubSetting, SetDurability,
-    SpaceDocument,
+    DurabilityStatus, ExportDocument, FlattenDocument, FormatsDocument, GuestDocument,
+    HealedDocument, PlacementRequest, Reply, Request, RootDocument, ScrubDocument, ScrubSetting,
+    SetDurability, SpaceDocument,
 };
 
 pub(super) async fn list_cached(State(api): State<Api>) -> Answer<Vec<CachedDocument>> {
@@ -32,6 +32,16 @@ pub(super) async fn set_cache(
         PlacementRequest::SetCache(name, setting, reply)
     })
     .await
+}
+
+pub(super) async fn flatten(
+    State(api): State<Api>,
+    name: Name,
+    body: Body,
+) -> Answer<FlattenDocument> {
+    let Path(name) = name?;
+    let wanted = parse(&body?, "{\"ancestors\": 4}")?;
+    send(&api, |reply| PlacementRequest::Flatten(name, wanted, reply)).await
 }
 
 pub(super) async fn heal(State(api): State<Api>, name: Name, body: Body) -> Answer<HealedDocument> {

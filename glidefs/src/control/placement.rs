@@ -18,6 +18,12 @@ pub enum PlacementRequest {
     Cached(String, Reply<CachedDocument>),
     /// Sets whether a volume is cached whole.
     SetCache(String, super::CacheSetting, Reply<super::CacheSetting>),
+    /// Shortens a fork's chain of ancestors.
+    Flatten(
+        String,
+        super::FlattenDocument,
+        Reply<super::FlattenDocument>,
+    ),
     /// Uploads the data of damaged objects again, from the cache.
     Heal(String, super::HealDocument, Reply<super::HealedDocument>),
     /// Drain a volume and release its ownership, keeping its data in the cache.
@@ -65,6 +71,7 @@ impl PlacementRequest {
             | Self::FailedOperations(_) => None,
             Self::Cached(name, _)
             | Self::SetCache(name, ..)
+            | Self::Flatten(name, ..)
             | Self::Heal(name, ..)
             | Self::Detach(name, _)
             | Self::Space(name, _)

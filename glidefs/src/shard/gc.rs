@@ -14,7 +14,8 @@ use world::World;
 use super::answer::{Answer, ids_of_request, open, wait_for};
 use super::errors::{refusal, volume_failure};
 use crate::control::{
-    CollectedDocument, ControlErrorKind, GcDocument, OperationDocument, RequestError,
+    CollectedDocument, ControlErrorKind, FlattenDocument, GcDocument, OperationDocument,
+    RequestError,
 };
 use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
@@ -142,38 +143,67 @@ async fn gc<W: World>(
     name: &str,
     options: GcWish,
 ) -> Answer<CollectedDocument> {
+    while_attached(registry, name, async |export, volume| {
+        Box::pin(gc_of(registry, export, volume, options)).await
+    })
+    .await
+}
+
+/// Flattens a fork until it refers to no more ancestors than the request allows.
+pub(super) async fn shorten_chain<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+    mut wanted: FlattenDocument,
+) -> Answer<FlattenDocument> {
+    while_attached(registry, name, async |export, volume| {
+        if volume.chain() > wanted.ancestors {
+            may_go_on(registry, export)?;
+            Box::pin(flatten(registry, export, volume, wanted.ancestors)).await?;
+        }
+        wanted.ancestors = volume.chain();
+        Ok(wanted)
+    })
+    .await
+}
+
+/// Keeps an export without clients from detaching during the work.
+async fn while_attached<W: World, T>(
+    registry: &Registry<W>,
+    name: &str,
+    work: impl AsyncFnOnce(&Export<W>, &Volume<W>) -> Answer<T>,
+) -> Answer<T> {
     let (door, export) = open(registry, name, OpenOptions::default()).await?;
-    // Keep an export without clients from detaching during the collection.
+    let Some(volume) = export.frames().volume() else {
+        let text = "the store has been unreachable since startup; try again when it is available";
+        return Err(RequestError::new(ControlErrorKind::Unavailable, text));
+    };
     export.clients.hold();
     drop(door);
-    let collected = Box::pin(gc_of(registry, &export, options)).await;
+    let result = work(&export, &volume).await;
     export.clients.release(registry.context().world.now());
     export.orders.wake.notify_one();
-    collected
+    result
 }
 
 async fn gc_of<W: World>(
     registry: &Registry<W>,
     export: &Export<W>,
+    volume: &Volume<W>,
     options: GcWish,
 ) -> Answer<CollectedDocument> {
     let GcWish {
         deletes, flattens, ..
     } = options;
-    let Some(volume) = export.frames().volume() else {
-        let text = "the store has been unreachable since startup; try again when it is available";
-        return Err(RequestError::new(ControlErrorKind::Unavailable, text));
-    };
     let tidy = registry.context().config.sync.tidy.thorough();
     let owns = export.role() == Role::ReadWrite;
     let mut tidied = MaintenanceReport::default();
     let mut flattened = None;
     if owns && flattens {
-        flattened = Some(Box::pin(flatten(registry, export, &volume, 0)).await?);
+        flattened = Some(Box::pin(flatten(registry, export, volume, 0)).await?);
     }
     if owns && deletes == Deletes::Really {
         let released;
-        (tidied, released) = Box::pin(free_space(registry, export, &volume, options)).await?;
+        (tidied, released) = Box::pin(free_space(registry, export, volume, options)).await?;
         flattened = flattened.or(released);
     }
     let collected = match owns {
@@ -184,7 +214,7 @@ async fn gc_of<W: World>(
     };
     if owns && deletes == Deletes::Really {
         // This only drops the deleted objects from the ledger, which the next publish does too.
-        publish_edits(export, &volume).await.ok();
+        publish_edits(export, volume).await.ok();
     }
     let swept = Box::pin(volume.sweep(Scope::All, deletes)).await;
     let swept = swept.map_err(failed)?;

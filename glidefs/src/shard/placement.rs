@@ -47,6 +47,12 @@ pub(super) async fn perform<W: World>(
                 Box::pin(super::warm::set_cache(registry, &name, setting)).await,
             );
         }
+        PlacementRequest::Flatten(name, wanted, reply) => {
+            responder.send(
+                reply,
+                Box::pin(super::gc::shorten_chain(registry, &name, wanted)).await,
+            );
+        }
         PlacementRequest::Heal(name, wanted, reply) => {
             responder.send(
                 reply,

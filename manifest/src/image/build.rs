@@ -74,7 +74,7 @@ pub async fn run(
     let header = format!("{}\n", serde_json::json!(recipe));
     if header.len() > RECIPE_BYTES_MAX {
         return Err(invalid(
-            &"its steps exceed 64 KiB; move long scripts into files",
+            &"its steps and secrets exceed 64 KiB; move long scripts into files",
         ));
     }
     Box::pin(send(cluster, &name, &header, archives)).await

@@ -217,14 +217,14 @@ fn unpack(directory: &Path, config: &Value, entries: u64) -> io::Result<()> {
     process["stop_signal"] = config["StopSignal"].as_str().into();
     fs::write(directory.join("config.json"), serde_json::to_vec(&process)?)?;
     let inodes = entries + directory.join("disk").metadata()?.len() / (16 << 10);
-    // The image may have a symbolic link of that name.
+    // The image may have a symbolic link of that name. At the start, the journal stays in place when a later version is larger.
     as_root(
         directory,
         &format!(
             "rm -rf bundle/rootfs/.blixard
         debugfs -R 'rdump /.blixard bundle/rootfs' base
         install -D -m 600 config.json bundle/rootfs/.blixard/config.json
-        mkfs.ext4 -q -F -b 4096 -m 0 -N {inodes} -d bundle/rootfs disk"
+        mkfs.ext4 -q -F -b 4096 -I 256 -J location=1 -m 0 -N {inodes} -d bundle/rootfs disk"
         ),
     )
 }

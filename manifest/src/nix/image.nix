@@ -33,9 +33,12 @@ let
     "runner" "binScripts" "storeDisk" "bootDisk" "deploy.installOnHost" "deploy.sshSwitch" "deploy.rebuild"
   ] ++ builtins.attrNames runnerOptions;
 
+  hasChunks = builtins.compareVersions (system.config.boot.kernelPackages.kernel.version or "5.15") "5.15" >= 0;
   store.microvm = {
     shares = force [ ];
     storeOnDisk = force true;
+    # A node can move such chunks to where the previous version has them, and the object store compresses them.
+    storeDiskErofsFlags = lib.mkIf hasChunks (lib.mkDefault [ "--chunksize=4096" ]);
     # microvm.nix allows forwarded ports only with QEMU's user-mode networking.
     forwardPorts = lib.mkIf (declared.hypervisor != "qemu" || !any (interface: interface.type == "user") declared.interfaces) (force [ ]);
   };

@@ -33,7 +33,7 @@ let
 in
 {
   kernelParams = [ "quiet" "init=${toplevel}/init" ];
-  storeDisk = run "disk" { inherit toplevel; };
+  storeDisk = run "disk" { inherit toplevel; flags = config.microvm.storeDiskErofsFlags; };
   initrdPath = run "initrd" {
     inherit (standIn) modules;
     baseInitrd = standIn.initrd;

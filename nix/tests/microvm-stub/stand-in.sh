@@ -46,7 +46,8 @@ build_disk() {
     mkdir store
     cp -a "$toplevel" store
     # Versions before 1.6 cannot set the label.
-    mkfs.erofs --quiet -T 0 --all-root -E nosbcrc "$out" store
+    # shellcheck disable=SC2086 # It is a list.
+    mkfs.erofs --quiet $flags -T 0 --all-root -E nosbcrc "$out" store
     printf nix-store | dd of="$out" bs=1 seek=1088 conv=notrunc status=none
 }
 

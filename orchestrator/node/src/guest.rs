@@ -6,6 +6,7 @@ mod health;
 mod identity;
 mod link;
 mod mounts;
+mod output;
 mod session;
 mod workload;
 
@@ -23,7 +24,8 @@ use orchestrator_runtime::tasks;
 use orchestrator_runtime::tasks::Task;
 use orchestrator_state::Phase;
 use orchestrator_state::Vm;
-use orchestrator_vmm::Hypervisor;
+use orchestrator_vmm::Hypervisor as _;
+use orchestrator_vmm::drivers::Drivers;
 use orchestrator_vmm::memory::Paging;
 use orchestrator_vmm::memory::image::{HINTS_MAX, WINDOW_BYTES};
 pub use session::Session;
@@ -42,12 +44,7 @@ pub struct Guests(watch::Sender<BTreeMap<(Name, Generation), Link>>);
 
 impl Guests {
     /// Connects to each local VM's agent, runs its health check and watches its workload. Never returns.
-    pub async fn run(
-        &self,
-        cluster: &Cluster,
-        hypervisor: &(impl Hypervisor + Clone + Send + Sync + 'static),
-        overlay: &Overlay,
-    ) {
+    pub async fn run(&self, cluster: &Cluster, hypervisor: &Drivers, overlay: &Overlay) {
         let (mut changes, mut tasks) = (cluster.known().changes(), BTreeMap::new());
         loop {
             let wanted: BTreeSet<(Name, Generation)> = cluster.known().look(|state| {
@@ -108,7 +105,8 @@ impl Guests {
                         }
                     };
                     let mounts = Box::pin(watcher.check_mounts());
-                    tokio::join!(serve, Box::pin(watcher.run(&hypervisor)), mounts);
+                    let output = Box::pin(watcher.store_output(&hypervisor));
+                    tokio::join!(serve, Box::pin(watcher.run(&hypervisor)), mounts, output);
                 })
             };
             tasks::reconcile(&mut tasks, wanted, start).await;

@@ -7,6 +7,7 @@ mod managed;
 pub mod nix;
 mod request;
 mod salvage;
+pub mod versions;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

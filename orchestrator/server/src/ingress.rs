@@ -265,8 +265,10 @@ impl Connection {
         if is_grpc {
             headers::for_grpc(&mut request, authority)?;
         }
-        let in_flight = node.traffic.begin(&service);
-        let response = upstreams.send(node, &service, request).await?;
+        let mut in_flight = node.traffic.begin(&service);
+        let response = upstreams
+            .send(node, &service, request, &mut in_flight)
+            .await?;
         Ok(self.relay(client, response.map(Body::new), Some(in_flight)))
     }
 
@@ -282,7 +284,11 @@ impl Connection {
             headers::remove_hop_by_hop(response.headers_mut());
         } else if let Some(client) = client {
             self.upgrades
-                .try_send((client, hyper::upgrade::on(&mut response), in_flight.take()))
+                .try_send((
+                    client,
+                    hyper::upgrade::on(&mut response),
+                    in_flight.take().map(InFlight::upgraded),
+                ))
                 .ok();
         }
         response.map(|body| {

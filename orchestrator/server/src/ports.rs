@@ -257,16 +257,24 @@ async fn forward(
 ) -> Result<(), String> {
     // A client that lost its network never closes the connection, and would keep the VM awake forever.
     set_keepalive(&client, CLIENT_ASKED_EVERY, CLIENT_QUESTIONS).ok();
-    let _in_flight = match handler {
-        Handler::Service(balancer) => Some(node.traffic.begin(balancer.service())),
-        _ => None,
-    };
+    let _in_flight;
     let connected = match handler {
         Handler::Vm(name, port, gate) => connect(node, name, *port, gate, &client).await,
-        Handler::Service(balancer) => balancer
-            .connect(node, |it| async move { node.connect_endpoint(&it).await })
-            .await
-            .map_err(|error| error.message),
+        Handler::Service(balancer) => {
+            let mut in_flight = node.traffic.begin(balancer.service());
+            let connected = balancer
+                .connect(node, |it| async move {
+                    Ok((node.connect_endpoint(&it).await?, it.vm))
+                })
+                .await;
+            if let Ok((_, vm)) = &connected {
+                in_flight.set_connection_to(vm);
+            }
+            _in_flight = in_flight;
+            connected
+                .map(|(stream, _)| stream)
+                .map_err(|error| error.message)
+        }
         Handler::Ingress(ingress) => {
             ingress.serve(client, from).await;
             return Ok(());

@@ -16,6 +16,7 @@ use crate::Node;
 use policy::{History, Load};
 
 const INTERVAL: Duration = Duration::from_secs(2);
+const DRAIN_INTERVAL: Duration = Duration::from_millis(500);
 const SAMPLE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -29,6 +30,33 @@ pub struct NodeLoad {
 impl Node {
     /// Never returns.
     pub async fn run_autoscaler(&self) {
+        tokio::join!(Box::pin(self.scale()), Box::pin(self.delay_shutdowns()));
+    }
+
+    /// Keeps retired replicas running while this node has traffic in flight to them.
+    async fn delay_shutdowns(&self) {
+        loop {
+            sleep(DRAIN_INTERVAL).await;
+            let (busy, now_ms) = (
+                self.traffic.busy_vms(),
+                orchestrator_runtime::clock::now_ms(),
+            );
+            let due = self.cluster.known().look(|state| {
+                let changes = busy.iter().filter_map(|(vm, has_requests)| {
+                    state.keep_draining(vm, *has_requests, now_ms)
+                });
+                Vec::from_iter(changes)
+            });
+            // After a failure, the next pass tries again.
+            join_all(
+                due.into_iter()
+                    .map(|change| self.cluster.submit(None, change)),
+            )
+            .await;
+        }
+    }
+
+    async fn scale(&self) {
         let (started, mut histories) = (Instant::now(), BTreeMap::<Name, History>::new());
         let mut last = (started, BTreeMap::new());
         loop {

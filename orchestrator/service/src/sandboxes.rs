@@ -3,7 +3,9 @@
 mod build;
 mod built_in;
 mod fork;
+mod mounts;
 mod recipe;
+mod save;
 mod spares;
 mod stages;
 pub mod templates;

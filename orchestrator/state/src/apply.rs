@@ -112,7 +112,7 @@ impl State {
             Change::Volume(change) => self.change_volume(change, at_ms)?,
             Change::Ceph(change) => self.change_ceph(change)?,
             Change::Network(change) => self.change_network(change)?,
-            Change::Route(change) => self.change_route(change)?,
+            Change::Route(change) => self.change_route(change, at_ms)?,
             Change::Certificate(change) => self.change_certificate(change, at_ms)?,
             Change::Deployment(change) => self.change_deployment(change, at_ms)?,
             Change::Automation(AutomationChange::Place { vm, node, reason }) => {

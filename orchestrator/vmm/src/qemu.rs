@@ -73,7 +73,7 @@ impl Qemu {
     pub async fn wall_off() -> bool {
         let built = firewall::build().await;
         if let Err(error) = &built {
-            tracing::warn!(%error, "guests can reach this node's loopback services and the cloud metadata address; run blixardd as root with nftables installed (docs/reference/blixard.md)");
+            tracing::warn!(%error, "guests can reach this node's loopback services and the cloud metadata address; run blixardd as root with nftables installed (docs/reference/security.md)");
         }
         built.is_ok()
     }

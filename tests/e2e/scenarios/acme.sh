@@ -25,6 +25,18 @@ for node in 1 2; do eventually request "$node"; done
 serial=$(served 1)
 prints "$serial" served 2
 
+step 'a route that is created again has the same certificate'
+blixard ingress delete shop
+blixard ingress create shop --host shop.example.com --service web --acme
+eventually prints "$serial" served 1
+
+step 'another team uses the same account'
+blixard namespace create team
+blixard -n team service create web -l app=web -p 80
+blixard -n team ingress create blog --host blog.example.com --service web --acme
+eventually prints 2 grep -c 'Issued certificate' pebble-14000.log
+prints 1 sh -c 'ls n1/acme-*.json | wc -l'
+
 step 'a failed validation is reported'
 blixard ingress create nowhere --host nowhere.example.com --listen 8443 --service web --acme
 eventually json_matches 'any(.[]; .check == "certificates" and (.advice | test("nowhere.*ACME order failed.*port 443")))' \

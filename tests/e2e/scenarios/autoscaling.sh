@@ -58,12 +58,22 @@ eventually has_replicas 3
 eventually prints 3 count_responders
 has_replicas 3
 
+step 'a removed replica finishes its requests'
+# Each node spreads these over all replicas.
+hold 1 1 1
+sed -i 's/max = 3/max = 2/' web.toml
+blixard apply -f web.toml --no-wait
+eventually json_matches '.ready == 2' blixard --json deployment show web
+sleep 6
+for holder in "${holders[@]}"; do kill -0 "$holder"; done
+json_matches '.vms | length == 3' blixard --json deployment show web
+
 step 'less load removes replicas after the delay, and fails no request'
 (until [[ -e idle ]]; do get 2; sleep 0.2; done >responders) &
 client=$!
 released=$SECONDS
 kill "${holders[@]}"
-eventually json_matches '.replicas < 3' blixard --json deployment show web
+eventually json_matches '.replicas < 2' blixard --json deployment show web
 ((SECONDS - released >= SCALE_DOWN_AFTER_S)) || fail "it scaled down after $((SECONDS - released)) s"
 eventually has_replicas 1
 touch idle

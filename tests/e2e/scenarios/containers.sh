@@ -46,6 +46,12 @@ check_process() {
     prints fifo guest app 'stat -Lc %F /proc/1/fd/1'
 }
 
+# The serial port would add a carriage return to each line.
+check_output() {
+    guest app 'seq 20000 | sed "s/^/line /" >/proc/1/fd/1'
+    eventually prints 20000 sh -c 'blixard vm logs app | grep -c "^line [0-9]*$"'
+}
+
 check_traffic() {
     local node
     for node in 1 2; do
@@ -121,6 +127,6 @@ check_job() {
 }
 
 setup
-CHECKS=(process traffic ingress restarts volumes)
+CHECKS=(process output traffic ingress restarts volumes)
 [[ ${1:-} == short ]] || CHECKS+=(replacement job)
 run_steps "${CHECKS[@]}"

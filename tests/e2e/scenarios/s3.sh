@@ -18,7 +18,7 @@ start_s3() {
     export STORE_URL=$BUCKET/store
 }
 
-# s3_set NAME=NUMBER: changes an option of the running endpoint. docs/internals/testing.md lists them.
+# s3_set NAME=NUMBER: changes an option of the running endpoint. `Faults` in tests/harness/src/s3.rs lists them.
 s3_set() { curl -fsS -X POST "$S3_ENDPOINT/test-control/faults?$1" >/dev/null; }
 
 # Prints the number of requests of each kind, as JSON.

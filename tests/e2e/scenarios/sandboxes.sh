@@ -13,7 +13,7 @@ NODE_CONFIG+=$'\n'"api.sandboxes = $PLAIN_HTTP"
 NODES=2 CHECKS=(commands files port detach access egress lifecycle expiry full_cluster npm)
 if [[ ${1:-} == long ]]; then
     NODES=3
-    CHECKS+=(auto_pause volumes out_of_memory cli templates image_build stages registry private_registry interpreter websocket tls migration restart vm_egress function_egress quota leader_change node_loss)
+    CHECKS+=(auto_pause volumes out_of_memory cli templates image_build stages mounts registry private_registry interpreter websocket tls migration restart vm_egress function_egress quota leader_change node_loss)
 fi
 # The scenario's own addresses, with the names one.test, *.two.test and private.test.
 ONE=198.51.100.1 TWO=203.0.113.1 PRIVATE=10.99.0.1
@@ -330,6 +330,35 @@ END
     sdk call "$box" kill
     printf 'FROM sandbox\nCOPY --from=sandbox /missing /\n' >staged/Broken
     refuses 'the stage has no /missing' "${build[@]}" -f staged/Broken
+}
+
+check_mounts() {
+    local template build=(blixard --json image build mounted mounted --build-arg TOKEN=argument-1234)
+    mkdir mounted
+    echo bound >mounted/input
+    cat >mounted/Dockerfile <<'END'
+FROM sandbox AS build
+ARG TOKEN
+WORKDIR /src
+RUN --mount=type=cache,target=cache/deep --mount=source=input,target=input cat input >cache/deep/kept && ! touch input
+RUN --mount=type=cache,target=cache/deep --mount=type=secret,id=key,required --mount=type=secret,id=key,env=KEY \
+    echo $(cat cache/deep/kept) $(wc -c </run/secrets/key) ${#KEY} $(ls -A) >/result
+FROM scratch
+ARG TOKEN
+COPY --from=build /bin/busybox /
+RUN --mount=from=build,target=/stage ["/busybox", "sh", "-c", "echo $(cat /stage/result) $(ls -A /stage/src) >/result"]
+HEALTHCHECK CMD false
+CMD ["/busybox", "sh", "-c", ": ${DATABASE_URL:?}; sleep 9999"]
+END
+    refuses 'needs the secret `key`' "${build[@]}"
+    template=$(KEY=secret-5678 "${build[@]}" --secret id=key,env=KEY | jq -r .template_vm)
+    blixard vm create mounted --image mounted --memory 128 -e DATABASE_URL=set
+    prints 'bound 11 11 cache' guest mounted 'test ! -e /bin -a ! -e /stage -a ! -e /.blixard/mounts; cat /result'
+    blixard vm delete mounted --purge
+    step "the template's memory has no build argument"
+    on 1 qemu-img convert "nbd+unix:///$template.memory@template?socket=$WORK/n1/nbd.sock" memory
+    grep -qa DATABASE_URL memory
+    exits 1 grep -qaE 'argument-1234|secret-5678' memory
 }
 
 # The node pulls the image, so the registry is on its loopback address.

@@ -106,7 +106,7 @@ impl Faults {
             "refuses_if_match" => self.refuses_if_match.store(value != 0, Ordering::SeqCst),
             "versioned" => self.versioned.store(value != 0, Ordering::SeqCst),
             "lost_answers" => self.lost_answers.store(value, Ordering::SeqCst),
-            _ => bail!("unknown option `{name}`; see docs/internals/testing.md"),
+            _ => bail!("unknown option `{name}`; see `Faults` in tests/harness/src/s3.rs"),
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use super::Reason;
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct GcDocument {
-    /// Defaults to all exports that are open for writing on this node.
+    /// Defaults to all exports that are open for writing on this node, and the volumes that no node has open.
     pub export: Option<String>,
     /// Only report the space that would be reclaimed.
     pub dry_run: bool,

@@ -39,6 +39,14 @@ pub struct CacheSetting {
     pub whole: bool,
 }
 
+/// The most ancestors that a fork may refer to. In a response, those that it still refers to.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct FlattenDocument {
+    pub ancestors: usize,
+}
+
 /// The placement generation at which the caller believes that this node owns a volume.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]

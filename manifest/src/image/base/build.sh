@@ -75,8 +75,8 @@ make_initrd() {
         add_module "$module" || fail "the kernel module $module is in neither modules.dep nor modules.builtin of $MODULES"
     done
     for module in "${OPTIONAL_MODULES[@]}"; do add_module "$module" || true; done
-    # Not compressed, because decompression is slow under emulation.
-    (cd "$INITRD" && find . | busybox cpio -o -H newc -R 0:0) >"$WORK/initrd"
+    # Not compressed, because decompression is slow under emulation. Sorted, so that versions of an image share its pages.
+    (cd "$INITRD" && find . | LC_ALL=C sort | busybox cpio -o -H newc -R 0:0) >"$WORK/initrd"
 }
 
 # Programs and modules that the init script and the agent need on any root filesystem. They take no RAM there.

@@ -1,8 +1,10 @@
 //! Translates a Dockerfile into stages of steps. Pure.
 
+mod mount;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_api::sandbox::{Recipe, Stage, Step, expand};
+use blixard_api::sandbox::{MountKind, Recipe, Stage, Step, expand};
 use parse_dockerfile::{
     Command, Flag, FromInstruction, HealthcheckArguments, Instruction, JsonOrStringArray,
     RunInstruction, Source, UnescapedString,
@@ -27,7 +29,7 @@ struct Draft {
     /// The variables so far, without those of the base image.
     known: Variables,
     shell: Vec<String>,
-    ready: Option<String>,
+    healthcheck: Option<String>,
     /// It continues an earlier stage, and has no `CMD` of its own yet.
     inherits_cmd: bool,
 }
@@ -63,7 +65,10 @@ pub(super) fn read(text: &str, given: &Variables, recipe: &mut Recipe) -> Result
             .ok_or_else(|| format!("it has no stage `{name}`"))?,
         None => reader.earlier.len() - 1,
     };
-    recipe.ready = recipe.ready.take().or(reader.earlier[last].ready.take());
+    recipe.healthcheck = reader.earlier[last]
+        .healthcheck
+        .take()
+        .filter(|_| recipe.ready.is_none());
     recipe.stages = needed_stages(reader.earlier, last);
     let last = recipe.stages.pop().unwrap_or_default();
     (recipe.from, recipe.steps) = (last.from, last.steps);
@@ -122,10 +127,7 @@ impl Reader<'_> {
                     .collect(),
             ),
             Instruction::Env(it) => Step::Env(pairs(&it.arguments.value)?),
-            Instruction::Run(it) => Step::Run {
-                command: self.run(it)?,
-                user: None,
-            },
+            Instruction::Run(it) => self.run(it)?,
             Instruction::Copy(it) => return self.copy(&it.options, &it.src, &it.dest),
             Instruction::Add(it) if it.src.iter().all(is_plain_file) => {
                 return self.copy(&it.options, &it.src, &it.dest);
@@ -140,12 +142,13 @@ impl Reader<'_> {
                 return Ok(());
             }
             Instruction::Healthcheck(it) => {
+                self.current.healthcheck = None;
                 if let HealthcheckArguments::Cmd { arguments, .. } = &it.arguments {
                     let quoted = self
                         .command(arguments)
                         .into_iter()
                         .map(|it| format!("'{}' ", it.replace('\'', r"'\''")));
-                    self.current.ready = Some(quoted.collect());
+                    self.current.healthcheck = Some(quoted.collect());
                 }
                 return Ok(());
             }
@@ -210,8 +213,13 @@ impl Reader<'_> {
             None => {
                 self.current.shell = vec!["/bin/sh".to_owned(), "-c".to_owned()];
                 // Without a directory, steps would run in the user's home.
-                (self.current.stage.from, self.current.stage.steps) =
-                    (image, vec![Step::Workdir(String::new())]);
+                let stage = &mut self.current.stage;
+                (stage.from, stage.steps) = (image, vec![Step::Workdir(String::new())]);
+                // A VM needs the kernel and the init of an image.
+                if stage.from == "scratch" {
+                    "base".clone_into(&mut stage.from);
+                    stage.steps.push(Step::Scratch);
+                }
             }
         }
         let number = self
@@ -268,19 +276,49 @@ impl Reader<'_> {
         ))
     }
 
-    fn run(&self, run: &RunInstruction<'_>) -> Result<Vec<String>, String> {
-        refuse(&run.options)?;
-        match (&run.here_docs[..], &run.arguments) {
-            ([], command) => Ok(self.command(command)),
-            ([script], Command::Shell(rest))
-                if rest.value.trim().is_empty() && !script.value.starts_with("#!") =>
-            {
-                Ok([self.current.shell.clone(), vec![script.value.to_string()]].concat())
-            }
-            _ => Err(unsupported(
-                "a here-document other than a plain `RUN <<EOF`",
-            )),
+    /// Adds the instruction's mounts, and returns the step that uses them.
+    fn run(&mut self, run: &RunInstruction<'_>) -> Result<Step, String> {
+        let value = |flag: &Flag<'_>| flag.value.as_ref().map(|it| it.value.to_string());
+        let is_default = |flag: &Flag<'_>| {
+            flag.name.value == "network" && value(flag).as_deref() == Some("default")
+        };
+        refuse(
+            run.options
+                .iter()
+                .filter(|it| it.name.value != "mount" && !is_default(it)),
+        )?;
+        let mut mounts = Vec::new();
+        for flag in run.options.iter().filter(|it| it.name.value == "mount") {
+            let text = value(flag).unwrap_or_default();
+            let added = self.add_mount(&text, mounts.len());
+            mounts.push(added.map_err(|why| format!("RUN --mount={text}: {why}"))?);
         }
+        self.current.stage.steps.extend(mounts);
+        let command = match (&run.here_docs[..], &run.arguments) {
+            ([], command) => self.command(command),
+            ([input], Command::Shell(rest)) => {
+                let script = here_document(rest.value.trim(), &input.value, input.expand);
+                [self.current.shell.clone(), vec![script]].concat()
+            }
+            _ => return Err(unsupported("several here-documents in one instruction")),
+        };
+        Ok(Step::Run {
+            command,
+            user: None,
+        })
+    }
+
+    /// Copies the files of a bind mount into the stage, and returns the mount's own step.
+    fn add_mount(&mut self, text: &str, number: usize) -> Result<Step, String> {
+        let (mut mount, from, source) = mount::parse(text)?;
+        if mount.kind == MountKind::Bind {
+            mount.id = number.to_string();
+            let stage = from.map(|it| self.source_stage(&it)).transpose()?;
+            let source = expand(&source, &self.current.known)?;
+            let copy = copy_step(stage, source, mount.bind_source(), None, String::new());
+            self.current.stage.steps.push(copy);
+        }
+        Ok(Step::Mount(mount))
     }
 
     fn command(&self, command: &Command<'_>) -> Vec<String> {
@@ -341,24 +379,51 @@ impl Reader<'_> {
                 if sources.len() > 1 { "/" } else { "" }
             );
             let (owner, mode) = (option("chown"), option("chmod").unwrap_or_default());
-            self.current.stage.steps.push(match stage {
-                Some(stage) => Step::CopyFrom {
-                    stage,
-                    source,
-                    target,
-                    owner,
-                    mode,
-                },
-                None => Step::Copy {
-                    digest: String::new(),
-                    source,
-                    target,
-                    owner: owner.unwrap_or_else(|| "0:0".to_owned()),
-                    mode,
-                },
-            });
+            self.current
+                .stage
+                .steps
+                .push(copy_step(stage, source, target, owner, mode));
         }
         Ok(())
+    }
+}
+
+/// Without a stage, the source is in the build's directory.
+fn copy_step(
+    stage: Option<usize>,
+    source: String,
+    target: String,
+    owner: Option<String>,
+    mode: String,
+) -> Step {
+    match stage {
+        Some(stage) => Step::CopyFrom {
+            stage,
+            source,
+            target,
+            owner,
+            mode,
+        },
+        None => Step::Copy {
+            digest: String::new(),
+            source,
+            target,
+            owner: owner.unwrap_or_else(|| "0:0".to_owned()),
+            mode,
+        },
+    }
+}
+
+/// The script for `RUN <<EOF COMMAND`. Without a command, the document itself is the script.
+fn here_document(command: &str, document: &str, expands: bool) -> String {
+    const END: &str = "BLIXARD_END_OF_DOCUMENT";
+    let interpreter = document.strip_prefix("#!").and_then(|it| it.lines().next());
+    match (command, interpreter) {
+        ("", None) => document.to_owned(),
+        // The script's commands must not read the script as their input.
+        ("", Some(interpreter)) => format!("{interpreter} /dev/fd/3 3<<'{END}'\n{document}{END}"),
+        _ if expands => format!("<<{END} {command}\n{document}{END}"),
+        _ => format!("<<'{END}' {command}\n{document}{END}"),
     }
 }
 
@@ -491,10 +556,56 @@ mod tests {
     }
 
     #[test]
+    fn a_bind_mount_is_copied_before_any_mount_and_keeps_its_stage() {
+        let text = "FROM go AS build\nFROM scratch\nRUN --mount=type=cache,target=/c --mount=from=build,src=/out,dst=/b \\\n make\nHEALTHCHECK CMD true";
+        let recipe = recipe(text).unwrap();
+        let [
+            _,
+            Step::Scratch,
+            Step::CopyFrom {
+                stage: 0, target, ..
+            },
+            Step::Mount(cache),
+            Step::Mount(bind),
+            Step::Run { .. },
+        ] = &recipe.steps[..]
+        else {
+            panic!("{:?}", recipe.steps);
+        };
+        assert_eq!((&*recipe.from, &*recipe.stages[0].from), ("base", "go"));
+        assert_eq!((&*cache.id, cache.is_read_only), ("/c", false));
+        assert_eq!((&bind.bind_source(), bind.is_read_only), (target, true));
+        assert_eq!((recipe.ready, recipe.healthcheck.is_some()), (None, true));
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "a shell is the judge")]
+    fn a_here_document_is_a_script_or_the_input_of_a_command() {
+        for (text, printed) in [
+            ("<<EOT cat\n$0\nEOT", "/bin/sh\n"),
+            ("<<'EOT' cat\n$0\nEOT", "$0\n"),
+            ("<<EOT\n#!/bin/sh -e\necho $0\nEOT", "/dev/fd/3\n"),
+        ] {
+            let Some(Step::Run { command, .. }) =
+                recipe(&format!("FROM a\nRUN {text}")).unwrap().steps.pop()
+            else {
+                panic!("{text}");
+            };
+            let output = std::process::Command::new(&command[0])
+                .args(&command[1..])
+                .output();
+            assert_eq!(String::from_utf8_lossy(&output.unwrap().stdout), printed);
+        }
+    }
+
+    #[test]
     fn an_unsupported_feature_is_named() {
         for (line, named) in [
             ("FROM --platform=linux/arm64 b", "--platform"),
-            ("RUN --mount=type=secret a", "--mount"),
+            ("RUN --mount=type=ssh a", "ssh"),
+            ("RUN --mount=type=cache a", "target"),
+            ("RUN --mount=target=/a,colour=red a", "colour"),
+            ("RUN --network=none a", "--network"),
             ("COPY --from=0 a b", "its own stage"),
             ("ADD a.tar.gz /", "archive"),
         ] {

@@ -123,10 +123,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             }
         };
         // An RBD image is a copy, which does not record its source. And a source's name may have another export by now.
+        // A template has the files of its source, but may be a fork of its previous version.
         let source = self.cluster.known().look(|state| {
             let parent = disk.parent()?.0;
             let export = state.source_export(parent);
-            let is_known = export == parent || !vm.created.contains(name);
+            let is_known =
+                export == parent && vm.guest.role.is_none() || !vm.created.contains(name);
             Some(export).filter(|_| is_known && state.backing(name).class.is_glidefs())
         });
         match (self.disks.find(name).await?, disk.parent()) {

@@ -100,6 +100,11 @@ impl Upload {
         }
     }
 
+    /// Whether the file has the bytes of the volume, unlike a qcow2 file.
+    pub fn is_raw(&self) -> bool {
+        self.format == Format::Raw
+    }
+
     /// See [`image::import`].
     pub fn import(
         &self,

@@ -33,6 +33,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const ORDER_TIME_MAX: Duration = Duration::from_secs(90);
 /// For the other nodes to apply the challenge.
 const REPLICATION_DELAY: Duration = Duration::from_secs(1);
+/// The steward goes first, because each node that orders needs an account of its own.
+const DEPUTY_DELAY: Duration = Duration::from_secs(6);
 const CONCURRENT_ORDERS_MAX: usize = 4;
 const POLLING: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(40));
 
@@ -41,7 +43,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 struct Issuer<'a> {
     node: &'a Node,
     config: &'a AcmeConfig,
-    /// Logins take turns, so that two orders of a namespace do not each create an account.
+    /// Logins take turns, so that two orders do not each create an account.
     login: Semaphore,
 }
 
@@ -64,6 +66,9 @@ pub async fn run(node: &Node) {
             .cluster
             .known()
             .look(|state| issuer.due(state, is_steward, &mut renewals));
+        if !is_steward && !due.is_empty() {
+            sleep(DEPUTY_DELAY).await;
+        }
         let issuer = &issuer;
         let orders = futures_util::stream::iter(due);
         orders
@@ -140,7 +145,14 @@ impl Issuer<'_> {
     }
 
     async fn obtain(&self, id: &str, revision: u64, host: &str) -> Result<Tls> {
-        let account = Box::pin(self.log_in(id.split('/').next().unwrap_or_default())).await?;
+        // An authority reuses an account's validations, so teams that want the same host must not share one.
+        let is_contested = self
+            .node
+            .read(|state| state.is_contested_certificate(id))
+            .await
+            .map_err(|error| error.message)?;
+        let owner = id.split('/').next().filter(|_| is_contested);
+        let account = Box::pin(self.log_in(owner.unwrap_or_default())).await?;
         let mut order = account
             .new_order(&NewOrder::new(&[Identifier::Dns(host.to_owned())]))
             .await?;
@@ -185,12 +197,18 @@ impl Issuer<'_> {
             certificate: order.poll_certificate(&POLLING).await?,
             key,
         };
+        // Another team may want this host after the cluster has forgotten this order.
+        if let Some(Ok(mut authorization)) = order.authorizations().next().await
+            && let Err(error) = authorization.deactivate().await
+        {
+            tracing::warn!(host, %error, "cannot deactivate an ACME authorization");
+        }
         certified_key(&tls)?;
         tls.key = self.node.cluster.seal(&tls.key).await?;
         Ok(tls)
     }
 
-    /// Each node keeps an account for each directory and namespace, because an authority reuses an account's validations.
+    /// Each node keeps an account for each directory. With an empty namespace, it is the one that all share.
     /// One that the authority no longer knows is created again.
     async fn log_in(&self, namespace: &str) -> Result<Account> {
         let _turn = self.login.acquire().await;

@@ -20,7 +20,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::{Instant, sleep, timeout};
 
 use orchestrator_runtime::tasks::Task;
-use orchestrator_service::{ApiError, Balancer, Endpoint, Node};
+use orchestrator_service::{ApiError, Balancer, Endpoint, InFlight, Node};
 
 /// Below the keep-alive timeout of common servers, so that they do not close a connection while a request is on its way.
 const IDLE_MAX: Duration = Duration::from_secs(1);
@@ -70,12 +70,14 @@ impl Upstreams {
         node: &Node,
         service: &Name,
         request: Request<Incoming>,
+        in_flight: &mut InFlight,
     ) -> Result<Response<Incoming>, ApiError> {
         let balancer = self.balancer(node, service);
         if request.version() == Version::HTTP_2 {
-            let mut sender = balancer
+            let (endpoint, mut sender) = balancer
                 .connect(node, |it| self.grpc_connection(node, it))
                 .await?;
+            in_flight.set_request_to(&endpoint.vm);
             // A stream's headers may come at any time, and the client has its own deadline.
             return sender.send_request(request).await.map_err(|error| {
                 ApiError::new(
@@ -99,6 +101,7 @@ impl Upstreams {
             let (endpoint, mut sender) = balancer
                 .connect(node, |it| self.connection(node, it))
                 .await?;
+            in_flight.set_request_to(&endpoint.vm);
             match timeout(RESPONSE_WAIT_MAX, sender.try_send_request(request)).await {
                 Ok(Ok(response)) => {
                     lock(&self.pool)
@@ -141,10 +144,10 @@ impl Upstreams {
         &self,
         node: &Node,
         endpoint: Endpoint,
-    ) -> Result<http2::SendRequest<Incoming>, String> {
+    ) -> Result<(Endpoint, http2::SendRequest<Incoming>), String> {
         let pooled = lock(&self.pool).grpc.get(&endpoint).map(|it| it.0.clone());
         if let Some(sender) = pooled.filter(|it| !it.is_closed()) {
-            return Ok(sender);
+            return Ok((endpoint, sender));
         }
         let stream = TokioIo::new(node.connect_endpoint(&endpoint).await?);
         let (sender, connection) = http2::handshake(TokioExecutor::new(), stream)
@@ -153,8 +156,8 @@ impl Upstreams {
         tokio::spawn(connection);
         lock(&self.pool)
             .grpc
-            .insert(endpoint, (sender.clone(), Instant::now()));
-        Ok(sender)
+            .insert(endpoint.clone(), (sender.clone(), Instant::now()));
+        Ok((endpoint, sender))
     }
 
     async fn connection(

@@ -233,7 +233,12 @@ impl Node {
                     .ok_or_else(|| ApiError::invalid("the function has no image"))?,
             )?
             .clone();
+        let newest = state
+            .function(&spec.name)
+            .ok()
+            .and_then(|it| it.versions.last());
         Ok(Recipe {
+            previous: newest.map(|it| it.id.clone()),
             needs_devices: state.passes_through(&spec.devices),
             resolver: spec
                 .network

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
+use std::sync::Arc;
 
-use blixard_api::image::{Content, Image, ImageRef, ImportRequest, Part, SNAPSHOT};
+use blixard_api::image::{COMMAND_LINE, Content, Image, ImageRef, ImportRequest, Part, SNAPSHOT};
 use blixard_api::kinds;
 use blixard_api::model::{COMMAND_LINE_CHARS_MAX, DiskSpec, Name};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -15,9 +16,12 @@ use crate::{ApiError, Node, Result, random_token};
 use orchestrator_node::agent::{StepError, images};
 use orchestrator_node::storage::Storage as _;
 use orchestrator_node::storage::images::Upload;
+use orchestrator_node::storage::versions::{Delta, NewVersion};
 use orchestrator_state::{Refused, UsageChange};
 
 const MIB: u64 = 1 << 20;
+/// Versions that one import deletes, so that a backlog does not delay it.
+const PRUNED_MAX: usize = 8;
 
 impl Node {
     pub async fn get_image(&self, wanted: &ImageRef) -> Result<Image> {
@@ -74,13 +78,17 @@ impl Node {
             .await?
             .name;
         let id: Name = random_token()?[..16].parse().map_err(ApiError::internal)?;
+        let deltas = Box::pin(self.compare(&key, &request, &uploads, &progress)).await?;
+        if let Some((upload, delta)) = uploads.get_mut(&Part::Disk).zip(deltas.get(&Part::Disk)) {
+            upload.content.size_bytes = upload.content.size_bytes.max(delta.size_bytes());
+        }
         let parts = uploads
             .iter()
             .map(|(part, it)| (*part, it.content.clone()))
             .collect();
         let image = Image {
             id: id.clone(),
-            name: key,
+            name: key.clone(),
             version: 0,
             is_ready: false,
             created_ms: 0,
@@ -93,9 +101,10 @@ impl Node {
             &self.cluster,
             &self.operations,
             image,
-            self.store(&id, uploads, progress),
+            Box::pin(self.store(&id, uploads, deltas, progress)),
         )
         .await?;
+        self.prune_images(&key).await;
         let image = self.read(|state| state.image(&id).cloned()).await?;
         Ok(Image {
             name: request.name,
@@ -124,7 +133,7 @@ impl Node {
         let id: &Name = &random_token()?[..16].parse().map_err(ApiError::internal)?;
         let mut image = Image {
             id: id.clone(),
-            name,
+            name: name.clone(),
             origin: None,
             command_line: blixard_api::image::add_volumes(
                 base.command_line.clone(),
@@ -162,7 +171,62 @@ impl Node {
             }
             self.charge_image(id, bytes).await
         };
-        images::add(&self.cluster, &self.operations, image, store).await
+        images::add(&self.cluster, &self.operations, image, store).await?;
+        self.prune_images(&name).await;
+        Ok(())
+    }
+
+    /// Finds the parts that have enough in common with those of the previous version.
+    async fn compare(
+        &self,
+        key: &Name,
+        request: &ImportRequest,
+        uploads: &BTreeMap<Part, Upload>,
+        progress: &watch::Sender<String>,
+    ) -> Result<BTreeMap<Part, Delta>> {
+        let mut deltas = BTreeMap::new();
+        let Some(previous) = self
+            .read(|state| state.previous_image(key).cloned())
+            .await?
+        else {
+            return Ok(deltas);
+        };
+        // Any other disk keeps its bytes, and its size.
+        let is_generated = request.command_line.starts_with(COMMAND_LINE)
+            || Image {
+                command_line: request.command_line.clone(),
+                ..previous.clone()
+            }
+            .flake_volumes()
+            .is_some();
+        for (part, upload) in uploads
+            .iter()
+            .filter(|(part, _)| previous.parts.contains_key(part))
+        {
+            let new = match part {
+                Part::Disk if is_generated && upload.is_raw() => {
+                    NewVersion::Disk(Arc::clone(&upload.file))
+                }
+                Part::Disk => continue,
+                Part::Kernel | Part::Initrd => NewVersion::BootFile(Arc::clone(&upload.file)),
+            };
+            progress.send_replace(format!("comparing the {part} with the previous version"));
+            let snapshot = part.snapshot(&previous.id).to_string();
+            if let Some(delta) = Delta::between(&self.disks, snapshot, new).await {
+                deltas.insert(*part, delta);
+            }
+        }
+        Ok(deltas)
+    }
+
+    /// After a failure, the next import tries again.
+    async fn prune_images(&self, key: &Name) {
+        let expired = self.cluster.known().look(|state| state.expired_images(key));
+        for id in expired.iter().take(PRUNED_MAX) {
+            if let Err(error) = Box::pin(self.purge_image(id)).await {
+                tracing::warn!(%id, %error, "cannot delete an unused image version");
+            }
+        }
     }
 
     async fn receive(
@@ -193,6 +257,7 @@ impl Node {
         &self,
         id: &Name,
         uploads: BTreeMap<Part, Upload>,
+        mut deltas: BTreeMap<Part, Delta>,
         progress: watch::Sender<String>,
     ) -> Result<()> {
         // The files' sizes are an estimate, which saves converting an image that cannot fit.
@@ -207,23 +272,17 @@ impl Node {
                 .await?;
         }
         for (part, upload) in uploads {
-            let volume = self
-                .create_volume(id, part, upload.content.size_bytes)
-                .await?;
-            let (socket, export, sender) = (
-                self.disks.socket().to_owned(),
-                volume.clone(),
-                progress.clone(),
-            );
-            let report = move |percent| {
-                sender
-                    .send(format!("writing the {part}: {percent}%"))
-                    .is_ok()
+            let volume = part.volume(id);
+            progress.send_replace(format!("writing the {part}"));
+            let is_written = match deltas.remove(&part) {
+                Some(delta) => Box::pin(delta.write(&self.disks, &volume, id.as_str()))
+                    .await
+                    .map_err(ApiError::internal)?,
+                None => false,
             };
-            let converted = spawn_blocking(move || upload.import(&socket, &export, report)).await;
-            converted
-                .map_err(ApiError::internal)?
-                .map_err(ApiError::invalid)?;
+            if !is_written {
+                self.write_whole(id, part, upload, progress.clone()).await?;
+            }
             progress.send_replace(format!("publishing the {part} to the store"));
             self.seal_volume(&volume).await?;
             if self.cluster.known().look(|state| state.schema >= 11) {
@@ -234,6 +293,28 @@ impl Node {
             }
         }
         self.charge_image(id, bytes).await
+    }
+
+    async fn write_whole(
+        &self,
+        id: &Name,
+        part: Part,
+        upload: Upload,
+        progress: watch::Sender<String>,
+    ) -> Result<()> {
+        let volume = self
+            .create_volume(id, part, upload.content.size_bytes)
+            .await?;
+        let socket = self.disks.socket().to_owned();
+        let report = move |percent| {
+            progress
+                .send(format!("writing the {part}: {percent}%"))
+                .is_ok()
+        };
+        let converted = spawn_blocking(move || upload.import(&socket, &volume, report)).await;
+        converted
+            .map_err(ApiError::internal)?
+            .map_err(ApiError::invalid)
     }
 
     async fn charge_image(&self, id: &Name, bytes: u64) -> Result<()> {

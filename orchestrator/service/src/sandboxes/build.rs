@@ -1,15 +1,17 @@
 //! Builds a template in a sandbox of its own, whose expiry cleans up if this node fails.
+//!
+//! That sandbox becomes the template, unless its memory has build arguments or secrets, or the template has a previous version to
+//! share data with. Then it only caches the steps, and a second sandbox boots from a copy of its files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
-use std::time::Duration;
 
 use blixard_api::definition::VmDefinition;
 use blixard_api::egress::Egress;
 use blixard_api::guest::printable;
-use blixard_api::image::{ImageRef, Part, SNAPSHOT};
+use blixard_api::image::{ImageRef, Part};
 use blixard_api::model::Name;
 use blixard_api::requests::{Options, TakeSnapshot};
 use blixard_api::sandbox::{Recipe, Step};
@@ -18,28 +20,25 @@ use blixard_guest::protocol::{DATA_BYTES_MAX, Process};
 use hyper::StatusCode;
 use serde_json::json;
 
-use tokio::time::{sleep, timeout};
-
-use super::recipe::{self, ARCHIVE, CONFIG, Config, INTERPRETER, script};
-use super::{Offshoot, templates};
+use super::recipe::{self, ARCHIVE, CONFIG, Config, script};
+use super::{Offshoot, save, templates};
 use crate::{ApiError, Caller, GuestCall, JobOutput, Node, Output, Result, random_token};
 use orchestrator_node::storage::images::write_sparse;
+use orchestrator_runtime::clock::now_ms;
 use orchestrator_state::{
-    Kind, Phase, Role, Sandbox, SandboxChange, State, TEMPLATE_SNAPSHOT, Template, Vm, Wanted,
+    Kind, Phase, Role, Sandbox, SandboxChange, State, TEMPLATE_SNAPSHOT, Template, Vm,
 };
 
 /// A volume has at most 128 snapshots.
 pub(super) const STEPS_MAX: usize = 100;
 const TAGS_MAX: usize = 64;
-const BUILD_S_MAX: u32 = 3 * 3600;
-const READY_WAIT_MAX: Duration = Duration::from_secs(600);
-const READY_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const BUILD_S_MAX: u32 = 3 * 3600;
 const FREE_GB: u32 = 8;
 const EXPORT_BYTES_MAX: u64 = 8 << 30;
 const CONFIG_BYTES_MAX: usize = 1 << 20;
 /// The end of a failed command's output is in its error.
 const TAIL_BYTES_MAX: usize = 1024;
-const START: Call = Call::Start {
+pub(super) const START: Call = Call::Start {
     tag: None,
     has_stdin: false,
     terminal: None,
@@ -49,6 +48,8 @@ pub(super) type Log<'a> = &'a (dyn Fn(&str) + Sync);
 
 pub struct Build {
     pub id: Name,
+    /// The VM that runs the steps, if the template gets another.
+    pub(super) cache_id: Name,
     pub recipe: Recipe,
     /// By digest.
     pub archives: BTreeMap<String, Arc<File>>,
@@ -66,6 +67,7 @@ impl Build {
     pub fn new(recipe: Recipe) -> Self {
         Self {
             id: templates::new_id(),
+            cache_id: templates::new_id(),
             recipe,
             archives: BTreeMap::new(),
             parent: None,
@@ -75,14 +77,18 @@ impl Build {
     }
 }
 
-struct Builder<'a> {
-    node: &'a Node,
-    caller: &'a Caller,
-    build: &'a Build,
-    log: Log<'a>,
-    vm: Name,
+pub(super) struct Builder<'a> {
+    pub(super) node: &'a Node,
+    pub(super) caller: &'a Caller,
+    pub(super) build: &'a Build,
+    pub(super) log: Log<'a>,
+    pub(super) vm: Name,
+    /// The cache key of each step.
+    pub(super) keys: Vec<String>,
+    /// How many steps the disk had when the VM booted.
+    cached: usize,
     /// The steps that have a snapshot.
-    saved: BTreeSet<String>,
+    pub(super) saved: BTreeSet<String>,
 }
 
 impl Node {
@@ -97,47 +103,52 @@ impl Node {
         build: &Build,
         log: Log<'_>,
     ) -> Result<Vec<Packed>> {
-        let (name, mut tags) = name_and_tags(caller, &build.recipe)?;
+        let (name, tags) = name_and_tags(caller, &build.recipe)?;
+        let template = Template {
+            name,
+            tags,
+            is_shared: build.is_shared,
+            ..Template::default()
+        };
+        let previous = self
+            .read(|state| save::previous(state, caller, build, &template))
+            .await?;
+        let is_last = build.exports.is_none();
+        let has_second_vm = is_last && (previous.is_some() || has_private_inputs(&build.recipe));
         let mut builder = Builder {
             node: self,
             caller,
             build,
             log,
-            vm: self.key_in(caller, &build.id),
+            vm: self.key_in(
+                caller,
+                if has_second_vm {
+                    &build.cache_id
+                } else {
+                    &build.id
+                },
+            ),
+            keys: Vec::new(),
+            cached: 0,
             saved: BTreeSet::new(),
         };
-        let (keys, cached) = builder.boot().await?;
-        let built = builder.run(&keys, cached).await;
-        let (
-            Builder {
-                vm, saved: steps, ..
-            },
-            has_failed,
-        ) = (builder, built.is_err() || build.exports.is_some());
-        if has_failed && steps.len() <= usize::from(cached > 0) {
-            self.purge_vm(vm, &Options::default()).await.ok();
-            return built;
+        let started_ms = now_ms();
+        Box::pin(builder.boot()).await?;
+        let mut result = Box::pin(builder.run()).await;
+        if let (Ok((config, _)), true) = (&result, is_last) {
+            let finished = if has_second_vm {
+                Box::pin(builder.hand_over(config, previous, &template, started_ms)).await
+            } else {
+                Box::pin(builder.save(config, &template)).await
+            };
+            match finished {
+                Ok(()) => return Ok(Vec::new()),
+                Err(error) => result = Err(error),
+            }
         }
-        tags.retain(|_| !has_failed);
-        let template = Box::new(Template {
-            name,
-            tags,
-            steps,
-            has_failed,
-            is_shared: build.is_shared,
-            ..Template::default()
-        });
-        let sealed = self
-            .commit(SandboxChange::Seal {
-                vm: vm.clone(),
-                template,
-            })
-            .await;
-        let packed = built?;
-        sealed?;
-        self.wait_for_vm(&vm, |it| it.phase == Phase::Asleep)
-            .await
-            .map(|()| packed)
+        let kept = Box::pin(builder.keep_as_cache(&template)).await;
+        let (_, packed) = result?;
+        kept.map(|()| packed)
     }
 
     /// Fails unless the command succeeds.
@@ -147,10 +158,54 @@ impl Node {
 }
 
 impl Builder<'_> {
-    /// Creates the VM from the last cached step. Returns the cache key of each step, and how many the disk has.
-    async fn boot(&self) -> Result<(Vec<String>, usize)> {
+    /// Deletes the VM if it has no new step.
+    pub(super) async fn keep_as_cache(&self, template: &Template) -> Result<()> {
+        let role = |state: &State| state.vms.get(&self.vm)?.template().map(|it| it.has_failed);
+        match self.node.read(role).await? {
+            // Only the wait for it to stop has failed, and it already has the tags.
+            Some(false) => {}
+            _ if !self.has_new_steps() => drop(
+                self.node
+                    .purge_vm(self.vm.clone(), &Options::default())
+                    .await,
+            ),
+            Some(true) => {}
+            None => self.seal(cache_for(template)).await?,
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_new_steps(&self) -> bool {
+        self.saved.len() > usize::from(self.cached > 0)
+    }
+
+    /// Turns the VM into a template, and waits until it has stopped.
+    pub(super) async fn seal(&self, mut template: Template) -> Result<()> {
+        template.steps.clone_from(&self.saved);
+        let (vm, template) = (self.vm.clone(), Box::new(template));
+        self.node
+            .commit(SandboxChange::Seal { vm, template })
+            .await?;
+        self.node
+            .wait_for_vm(&self.vm, |it| it.phase == Phase::Asleep)
+            .await
+    }
+
+    /// The builder of the template's own VM, which does not exist yet.
+    pub(super) fn successor(&self) -> Self {
+        Self {
+            vm: self.node.key_in(self.caller, &self.build.id),
+            keys: Vec::new(),
+            cached: 0,
+            saved: BTreeSet::new(),
+            ..*self
+        }
+    }
+
+    /// Creates the VM from the last cached step.
+    async fn boot(&mut self) -> Result<()> {
         let Build { recipe, parent, .. } = self.build;
-        let (mut definition, base) = self.node.read(|state| self.base(state)).await??;
+        let (definition, base) = self.node.read(|state| self.base(state)).await??;
         let keys = recipe::cache_keys(&base, &recipe.steps);
         let (home, usable) = (
             self.caller.home(),
@@ -171,31 +226,52 @@ impl Builder<'_> {
             hits.max_by_key(|it| (it.0, it.1))
                 .map(|(at, _, vm)| (Box::new(vm.clone()), keys[at].as_str(), at + 1))
         });
-        let role = Role::Sandbox(Box::new(Sandbox {
-            timeout_s: BUILD_S_MAX,
-            secret: random_token()?,
-            is_private: true,
-            ..Sandbox::default()
-        }));
         (self.log)("booting");
-        let Some((source, snapshot, cached)) =
-            hit.or_else(|| Some((parent.clone()?, TEMPLATE_SNAPSHOT, 0)))
-        else {
-            self.node
-                .commit(SandboxChange::Create {
+        let mut cached = 0;
+        if let Some((source, snapshot, steps)) = hit {
+            match self.boot_fork(definition.clone(), &source, snapshot).await {
+                Ok(()) => cached = steps,
+                // Another build has replaced that cache meanwhile.
+                Err(_)
+                    if self
+                        .node
+                        .read(|state| {
+                            state
+                                .vms
+                                .get(&source.spec.name)
+                                .and_then(Vm::template)
+                                .is_none()
+                        })
+                        .await? => {}
+                Err(error) => return Err(error),
+            }
+        }
+        (self.keys, self.cached) = (keys, cached);
+        match parent {
+            _ if cached > 0 => Ok(()),
+            Some(parent) => self.boot_fork(definition, parent, TEMPLATE_SNAPSHOT).await,
+            None => {
+                let create = SandboxChange::Create {
                     vm: definition,
                     memory: None,
-                    role,
-                })
-                .await?;
-            return Ok((keys, 0));
-        };
-        let mut offshoot = Offshoot::new(&source, snapshot, &self.vm, role)?;
+                    role: role()?,
+                };
+                self.node.commit(create).await.map(drop)
+            }
+        }
+    }
+
+    pub(super) async fn boot_fork(
+        &self,
+        mut definition: Box<VmDefinition>,
+        source: &Vm,
+        snapshot: &str,
+    ) -> Result<()> {
+        let mut offshoot = Offshoot::new(source, snapshot, &self.vm, role()?)?;
         let (ours, theirs) = (&mut definition.spec.disks[0], &offshoot.vm.spec.disks[0]);
         (ours.from, ours.size_gb) = (theirs.from.clone(), ours.size_gb.max(theirs.size_gb));
         (offshoot.vm, offshoot.boots) = (definition, true);
-        self.node.fork_into(offshoot, &Options::default()).await?;
-        Ok((keys, cached))
+        self.node.fork_into(offshoot, &Options::default()).await
     }
 
     /// The VM as it starts without a cache, and the ID of its image or parent.
@@ -245,7 +321,8 @@ impl Builder<'_> {
     }
 
     /// The disk keeps the base's configuration until the end, so cached steps apply to it again.
-    async fn run(&mut self, keys: &[String], cached: usize) -> Result<Vec<Packed>> {
+    async fn run(&mut self) -> Result<(Config, Vec<Packed>)> {
+        let (keys, cached) = (self.keys.clone(), self.cached);
         let (mut config, recipe) = (self.read_config().await?, &self.build.recipe);
         self.exec(script("prepare", [])).await?;
         for (at, step) in recipe.steps.iter().enumerate() {
@@ -258,15 +335,18 @@ impl Builder<'_> {
             let failed = |why: &dyn std::fmt::Display| {
                 ApiError::invalid(format!("step {title} failed: {why}"))
             };
-            if let Some(process) = config
-                .apply(step)
-                .map_err(|it| failed(&it))?
-                .filter(|_| at >= cached)
-            {
+            let process = config.apply(step).map_err(|it| failed(&it))?;
+            let mut mounts = Vec::new();
+            if matches!(step, Step::Run { .. }) {
+                mounts = std::mem::take(&mut config.mounts);
+            }
+            if let Some(process) = process.filter(|_| at >= cached) {
                 if let Step::Copy { digest, .. } = step {
                     self.send_archive(digest).await.map_err(|it| failed(&it))?;
                 }
-                self.exec(process).await.map_err(|it| failed(&it))?;
+                Box::pin(self.exec_with(process, &mounts))
+                    .await
+                    .map_err(|it| failed(&it))?;
             }
             if at + 1 >= cached && matches!(step, Step::Run { .. } | Step::Copy { .. }) {
                 self.snapshot(&keys[at]).await?;
@@ -287,9 +367,9 @@ impl Builder<'_> {
             })?);
         }
         if self.build.exports.is_none() {
-            self.save(config).await?;
+            self.exec(script("finish", [])).await?;
         }
-        Ok(packed)
+        Ok((config, packed))
     }
 
     /// Downloads a path of this stage to a temporary file.
@@ -315,122 +395,7 @@ impl Builder<'_> {
         Ok((hasher.finalize().to_string(), file))
     }
 
-    /// Starts the template's command, and saves the VM as a template and perhaps as an image.
-    async fn save(&self, config: Config) -> Result<()> {
-        let recipe = &self.build.recipe;
-        for (path, text) in INTERPRETER {
-            self.write(path, text).await?;
-        }
-        if recipe.image.is_some() {
-            self.write(CONFIG, &config.for_image().to_string()).await?;
-            self.snapshot(SNAPSHOT).await?;
-        }
-        self.write(CONFIG, &json!(config).to_string()).await?;
-        self.start(config.process.command).await?;
-        (self.log)("saving the template");
-        self.rehearse().await?;
-        self.checkpoint().await?;
-        match &recipe.image {
-            Some(name) => {
-                self.node
-                    .store_as_image(self.caller, &self.vm, name, &config.volumes)
-                    .await
-            }
-            None => Ok(()),
-        }
-    }
-
-    /// Returns once the ready command succeeds. The template's command may exit before that, but must not fail.
-    async fn start(&self, command: Vec<String>) -> Result<()> {
-        let mut job = None;
-        if !command.is_empty() {
-            (self.log)("running the start command");
-            job = Some(
-                self.node
-                    .follow_job(&self.vm, &START, as_user(command))
-                    .await?,
-            );
-        }
-        let run =
-            futures_util::future::OptionFuture::from(job.map(|it| log_until_exit(it, self.log)));
-        let check = async {
-            while let Some(ready) = &self.build.recipe.ready {
-                let shell = "exec \"$(command -v bash || command -v sh)\" -lc \"$0\"";
-                match self
-                    .node
-                    .run_in(&self.vm, as_user(["sh", "-c", shell, ready]), self.log)
-                    .await
-                {
-                    Err(error) if error.status == StatusCode::UNPROCESSABLE_ENTITY => {
-                        sleep(READY_INTERVAL).await;
-                    }
-                    outcome => return outcome,
-                }
-            }
-            Ok(())
-        };
-        tokio::select! {
-            Some(Err(error)) = run => Err(ApiError::invalid(format!("the start command failed: {error}"))),
-            ready = timeout(READY_WAIT_MAX, check) => ready.map_err(|_late| ApiError::invalid("the ready command did not succeed within 10 minutes"))?,
-        }
-    }
-
-    /// Resumes the VM as a sandbox would, so that its pager records the working set that the checkpoint then stores.
-    async fn rehearse(&self) -> Result<()> {
-        self.warm_up().await?;
-        self.node
-            .pause_sandbox(
-                &Box::new(self.node.find_vm(&self.vm).await?),
-                Wanted::Suspended,
-            )
-            .await?;
-        self.node
-            .resume_sandbox(
-                &Box::new(self.node.find_vm(&self.vm).await?),
-                BUILD_S_MAX,
-                true,
-            )
-            .await?;
-        // An older agent does not know the call.
-        let rename = Call::SetIdentity {
-            hostname: self.vm.local().to_owned(),
-            interface: None,
-        };
-        self.call(rename).await?.finish().await.ok();
-        // It has booted if its memory could not be loaded.
-        self.start(Vec::new()).await?;
-        self.warm_up().await
-    }
-
-    /// Every sandbox then has these programs in its page cache, and a history of its usage.
-    async fn warm_up(&self) -> Result<()> {
-        self.node
-            .run_in(
-                &self.vm,
-                as_user(["/bin/bash", "-lc", "python3 -c ''"]),
-                &|_| (),
-            )
-            .await
-            .ok();
-        self.node
-            .call_guest(&self.vm, &Call::Usage, Process::default())
-            .await?
-            .finish()
-            .await
-    }
-
-    async fn checkpoint(&self) -> Result<()> {
-        self.exec(script("sync", [])).await?;
-        let request = TakeSnapshot {
-            name: TEMPLATE_SNAPSHOT.to_owned(),
-        };
-        self.node
-            .checkpoint_vm(self.caller, &self.vm, request, &Options::default())
-            .await
-            .map(drop)
-    }
-
-    async fn snapshot(&self, name: &str) -> Result<()> {
+    pub(super) async fn snapshot(&self, name: &str) -> Result<()> {
         self.node
             .snapshot_vm(
                 self.caller,
@@ -444,7 +409,7 @@ impl Builder<'_> {
             .map(drop)
     }
 
-    async fn exec(&self, process: Process) -> Result<()> {
+    pub(super) async fn exec(&self, process: Process) -> Result<()> {
         self.node.run_in(&self.vm, process, self.log).await
     }
 
@@ -482,9 +447,11 @@ impl Builder<'_> {
         call.finish().await
     }
 
-    async fn write(&self, path: &str, text: &str) -> Result<()> {
+    pub(super) async fn write(&self, path: &str, content: &[u8]) -> Result<()> {
         let mut call = self.create(path).await?;
-        call.send(text.as_bytes()).await?;
+        for chunk in content.chunks(DATA_BYTES_MAX) {
+            call.send(chunk).await?;
+        }
         call.finish().await
     }
 
@@ -496,7 +463,7 @@ impl Builder<'_> {
         .await
     }
 
-    async fn call(&self, call: Call) -> Result<GuestCall> {
+    pub(super) async fn call(&self, call: Call) -> Result<GuestCall> {
         self.node
             .call_guest(
                 &self.vm,
@@ -529,15 +496,30 @@ pub fn name_and_tags(caller: &Caller, recipe: &Recipe) -> Result<(String, BTreeS
     Ok((name, tags))
 }
 
-fn as_user(command: impl IntoIterator<Item = impl Into<String>>) -> Process {
-    Process {
-        command: command.into_iter().map(Into::into).collect(),
-        directory: Some(String::new()),
-        ..Process::default()
+/// Whether the steps leave something in memory that sandboxes must not get.
+fn has_private_inputs(recipe: &Recipe) -> bool {
+    let has_arguments = |step: &Step| matches!(step, Step::Arg(pairs) if !pairs.is_empty());
+    !recipe.secrets.is_empty() || recipe.steps.iter().any(has_arguments)
+}
+
+pub(super) fn cache_for(template: &Template) -> Template {
+    Template {
+        tags: BTreeSet::new(),
+        has_failed: true,
+        ..template.clone()
     }
 }
 
-async fn log_until_exit(mut job: Box<JobOutput>, log: Log<'_>) -> Result<()> {
+pub(super) fn role() -> Result<Role> {
+    Ok(Role::Sandbox(Box::new(Sandbox {
+        timeout_s: BUILD_S_MAX,
+        secret: random_token()?,
+        is_private: true,
+        ..Sandbox::default()
+    })))
+}
+
+pub(super) async fn log_until_exit(mut job: Box<JobOutput>, log: Log<'_>) -> Result<()> {
     let lines = |data: &[u8]| {
         Vec::from_iter(
             String::from_utf8_lossy(data)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_api::sandbox::{Step, expand};
+use blixard_api::sandbox::{Mount, Step, expand};
 use blixard_guest::protocol::Process;
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +40,9 @@ pub(super) struct Config {
     cmd: Vec<String>,
     #[serde(skip)]
     pub(super) volumes: Vec<String>,
+    /// For the next command, with their variables expanded.
+    #[serde(skip)]
+    pub(super) mounts: Vec<Mount>,
 }
 
 fn absolute_paths(paths: &[String], env: &BTreeMap<String, String>) -> Result<Vec<String>, String> {
@@ -47,6 +50,31 @@ fn absolute_paths(paths: &[String], env: &BTreeMap<String, String>) -> Result<Ve
         .iter()
         .map(|it| Ok(format!("/{}", expand(it, env)?.trim_start_matches('/'))))
         .collect()
+}
+
+fn resolve(
+    mount: &Mount,
+    directory: &str,
+    env: &BTreeMap<String, String>,
+) -> Result<Mount, String> {
+    let mut mount = mount.clone();
+    for text in [
+        &mut mount.id,
+        &mut mount.target,
+        &mut mount.owner,
+        &mut mount.mode,
+    ] {
+        *text = expand(text, env)?;
+    }
+    if !mount.target.is_empty() {
+        mount.target = absolute(directory, &mount.target);
+    }
+    Ok(mount)
+}
+
+fn absolute(directory: &str, path: &str) -> String {
+    let path = std::path::Path::new("/").join(directory).join(path);
+    path.components().as_path().display().to_string()
 }
 
 impl Config {
@@ -93,20 +121,18 @@ impl Config {
                 )));
             }
             Step::Workdir(path) => {
-                let path = std::path::Path::new("/")
-                    .join(directory)
-                    .join(expand(path)?)
-                    .components()
-                    .as_path()
-                    .display()
-                    .to_string();
-                let path = self.process.directory.insert(path);
+                let path = self
+                    .process
+                    .directory
+                    .insert(absolute(&directory, &expand(path)?));
                 return Ok(Some(script("make_directory", [path, &user])));
             }
             Step::User(name) => {
                 let name = self.process.user.insert(expand(name)?);
                 return Ok(Some(script("add_user", [name])));
             }
+            Step::Scratch => return Ok(Some(script("scratch", []))),
+            Step::Mount(mount) => self.mounts.push(resolve(mount, &directory, &env)?),
             Step::Env(pairs) => self.process.env.extend(expand_all(pairs, &env)?),
             Step::Arg(pairs) => self.arguments.extend(expand_all(pairs, &env)?),
             Step::Entrypoint(words) => self.entrypoint.clone_from(words),
@@ -187,6 +213,8 @@ pub(super) fn describe(step: &Step) -> String {
         Step::Copy { source, target, .. } => format!("COPY {source} {target}"),
         Step::Workdir(path) if path.is_empty() => "FROM".to_owned(),
         Step::Workdir(path) => format!("WORKDIR {path}"),
+        Step::Scratch => "FROM scratch".to_owned(),
+        Step::Mount(mount) => format!("MOUNT {}", mount.target),
         Step::User(name) => format!("USER {name}"),
         Step::Env(pairs) | Step::Arg(pairs) => {
             format!("ENV {}", Vec::from_iter(pairs.keys().cloned()).join(" "))

@@ -85,9 +85,11 @@ impl Node {
         let cancel = async {
             progress.closed().await;
             // The build then fails at its next call.
-            self.purge_vm(self.key_in(caller, &build.id), &Options::default())
-                .await
-                .ok();
+            for id in [&build.id, &build.cache_id] {
+                self.purge_vm(self.key_in(caller, id), &Options::default())
+                    .await
+                    .ok();
+            }
             std::future::pending().await
         };
         if progress.is_closed() {

@@ -9,6 +9,44 @@ prepare() {
     echo 'PATH=${BLIXARD_PATH:-$PATH}' >/etc/profile.d/00-blixard.sh
 }
 
+# Deletes all but the init's own files.
+scratch() {
+    find / /etc -mindepth 1 -maxdepth 1 | grep -vxE '/(\.blixard|dev|etc|lost\+found|proc|run|sys|tmp|etc/(hostname|hosts|resolv\.conf))' | xargs rm -rf
+}
+
+# Leaves nothing of the mounts or of deleted files on the disk.
+finish() {
+    rm -rf /.blixard/mounts
+    sync
+    # Not every hypervisor passes a discard on.
+    fstrim / 2>/dev/null || :
+}
+
+# NUMBER SOURCE TARGET OWNER MODE ro|rw: a missing source becomes a directory. The owner is empty if the source keeps its own.
+add_mount() {
+    local missing=$3 list=/run/blixard/mounts/$1.created
+    mkdir -p /run/blixard/mounts
+    [ -e "$2" ] || mkdir -p "$2"
+    [ -z "$4" ] || { chown "$4" "$2" && chmod "$5" "$2"; }
+    : >"$list"
+    while [ ! -e "$missing" ]; do
+        printf '%s\0' "$missing" >>"$list"
+        missing=$(dirname "$missing")
+    done
+    if [ -d "$2" ]; then mkdir -p "$3"; elif [ ! -e "$3" ]; then mkdir -p "$(dirname "$3")" && : >"$3"; fi
+    mount --bind "$2" "$3"
+    [ "$6" = rw ] || mount -o remount,bind,ro "$3"
+}
+
+# NUMBER TARGET SOURCE_TO_DELETE: also removes the empty mount point, if `add_mount` created it.
+remove_mount() {
+    # A process that the command has left may still use it.
+    umount -l "$2"
+    # shellcheck disable=SC2016 # The inner shell expands it.
+    xargs -0rn1 sh -c 'if [ -d "$0" ]; then rmdir "$0"; else rm "$0"; fi 2>/dev/null || :' <"/run/blixard/mounts/$1.created"
+    [ -z "$3" ] || rm -rf "$3"
+}
+
 # USER FIELD: prints a field of a name's or UID's account.
 account() { awk -F: -v user="${1%%:*}" -v field="$2" '$1 == user || $3 == user { print $field; exit }' /etc/passwd; }
 

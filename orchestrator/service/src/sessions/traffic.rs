@@ -24,6 +24,8 @@ pub struct Traffic(Arc<Mutex<Counts>>);
 #[derive(Debug, Default)]
 struct Counts {
     services: BTreeMap<Name, Concurrency>,
+    /// By VM, and by whether they are requests or connections.
+    vms: BTreeMap<(Name, bool), u32>,
     /// By route and status code: the responses, and the time to their headers.
     routes: BTreeMap<(Name, u16), (u64, Duration)>,
 }
@@ -37,7 +39,41 @@ struct Concurrency {
 
 /// A request or connection, until it is dropped.
 #[derive(Debug)]
-pub struct InFlight(Traffic, Name);
+pub struct InFlight {
+    traffic: Traffic,
+    service: Name,
+    /// Its VM, and whether it is a request.
+    target: Option<(Name, bool)>,
+}
+
+impl InFlight {
+    pub fn set_request_to(&mut self, vm: &Name) {
+        self.retarget(Some((vm.clone(), true)));
+    }
+
+    pub fn set_connection_to(&mut self, vm: &Name) {
+        self.retarget(Some((vm.clone(), false)));
+    }
+
+    /// The request has become a connection.
+    #[must_use]
+    pub fn upgraded(mut self) -> Self {
+        self.retarget(self.target.clone().map(|(vm, _)| (vm, false)));
+        self
+    }
+
+    fn retarget(&mut self, target: Option<(Name, bool)>) {
+        let vms = &mut self.traffic.lock().vms;
+        if let Some(next) = &target {
+            *vms.entry(next.clone()).or_default() += 1;
+        }
+        if let Some(old) = std::mem::replace(&mut self.target, target)
+            && let Some(count @ 2..) = vms.remove(&old)
+        {
+            vms.insert(old, count - 1);
+        }
+    }
+}
 
 impl Concurrency {
     fn recent_peak(&self) -> u32 {
@@ -63,7 +99,16 @@ impl Traffic {
         if it.current >= it.recent_peak() {
             it.peak = (it.current, Instant::now());
         }
-        InFlight(self.clone(), service.clone())
+        InFlight {
+            traffic: self.clone(),
+            service: service.clone(),
+            target: None,
+        }
+    }
+
+    /// The VMs that have traffic, each with whether that includes a request.
+    pub(crate) fn busy_vms(&self) -> BTreeMap<Name, bool> {
+        self.lock().vms.keys().cloned().collect()
     }
 
     pub(super) fn in_flight(&self, service: &Name) -> u32 {
@@ -105,7 +150,8 @@ impl Traffic {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        if let Some(it) = self.0.lock().services.get_mut(&self.1) {
+        self.retarget(None);
+        if let Some(it) = self.traffic.lock().services.get_mut(&self.service) {
             it.current -= 1;
         }
     }

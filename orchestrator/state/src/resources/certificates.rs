@@ -3,6 +3,9 @@
 //! Any node may propose an order. The state machine accepts one for a certificate at a time, and spaces them out, so a
 //! cluster stays within an authority's rate limits whichever nodes crash.
 
+use std::collections::BTreeSet;
+
+use blixard_api::model::Name;
 use blixard_api::network::{IngressSpec, Tls};
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +14,9 @@ use crate::{Kind, NOTE_CHARS_MAX, Refused, ResourceError, State};
 /// The pause after an order, which doubles with each one that brings no certificate. An order ends within it.
 const PAUSE_MS_MIN: u64 = 120_000;
 const PAUSE_MS_MAX: u64 = 6 * 3_600_000;
+/// How long after its last order a host without routes keeps its certificate and its pause.
+const UNUSED_MS: u64 = 60 * 24 * 3_600_000;
+const UNUSED_MAX: usize = 1000;
 
 /// `id` is a [`State::certificate_id`], and `order` the revision that began the order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +56,9 @@ pub struct CertificateOrder {
     /// The directory that issued the current certificate.
     pub directory: Option<String>,
     pub error: Option<String>,
+    /// The certificate, while no route has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unused: Option<Tls>,
 }
 
 impl CertificateOrder {
@@ -82,17 +91,52 @@ impl State {
 
     /// The certificate that the cluster already has for a new or changed route.
     pub(crate) fn obtained_certificate(&self, route: &IngressSpec) -> Option<Tls> {
-        self.routes_with_certificate(&self.certificate_id(route)?)
-            .find_map(|it| it.tls.clone())
+        let id = self.certificate_id(route)?;
+        let in_use = self
+            .routes_with_certificate(&id)
+            .find_map(|it| it.tls.clone());
+        in_use.or_else(|| self.certificate_orders.get(&id)?.unused.clone())
     }
 
-    pub(crate) fn forget_unused_orders(&mut self) {
-        let used = std::collections::BTreeSet::from_iter(
+    /// Whether another namespace has ordered a certificate for the same host.
+    pub fn is_contested_certificate(&self, id: &str) -> bool {
+        let host = |id: &str| id.split_once('/').map(|(_, host)| host.to_owned());
+        self.certificate_orders
+            .keys()
+            .any(|other| other != id && host(other) == host(id))
+    }
+
+    /// Call this after a route has changed, with its earlier form.
+    pub(crate) fn forget_unused_orders(&mut self, replaced: Option<IngressSpec>, at_ms: u64) {
+        let used = BTreeSet::from_iter(
             self.ingresses
                 .values()
                 .filter_map(|it| self.certificate_id(it)),
         );
-        self.certificate_orders.retain(|id, _| used.contains(id));
+        if let Some(route) = replaced
+            && let Some(id) = self.certificate_id(&route)
+            && let Some(order) = self.certificate_orders.get_mut(&id)
+        {
+            order.unused = route.tls;
+        }
+        let mut unused = BTreeSet::new();
+        for (id, order) in &mut self.certificate_orders {
+            if used.contains(id) {
+                order.unused = None;
+            } else if self.schema >= 13 && at_ms < order.started_ms + UNUSED_MS {
+                unused.insert((order.started_ms, id.clone()));
+            }
+        }
+        let kept = BTreeSet::from_iter(unused.into_iter().rev().take(UNUSED_MAX).map(|(_, id)| id));
+        self.certificate_orders
+            .retain(|id, _| used.contains(id) || kept.contains(id));
+    }
+
+    /// A later namespace of the same name must not get its certificates.
+    pub(crate) fn forget_orders_of(&mut self, namespace: &Name) {
+        let prefix = format!("{namespace}/");
+        self.certificate_orders
+            .retain(|id, _| !id.starts_with(&prefix));
     }
 
     pub(crate) fn change_certificate(

@@ -13,11 +13,17 @@ use blixard_api::network::ServiceSpec;
 use blixard_api::workload::{Workload, WorkloadState};
 use serde::{Deserialize, Serialize};
 
-use crate::{Change, Footprint, Kind, Phase, Refused, ResourceError, State, Vm, Wanted};
+use crate::{
+    Change, Footprint, Kind, LiveChange, Phase, Refused, ResourceError, State, Vm, Wanted,
+};
 
 pub(crate) const DEPLOYMENTS_MAX: usize = 1000;
 /// A replica that has not stopped this long after its grace period is deleted all the same.
 const STOP_MARGIN_S: u64 = 60;
+/// A report of requests in flight delays a replica's shutdown by this much.
+const BUSY_MS: u64 = 5000;
+/// A node reports again when this much of the delay is left.
+const BUSY_RENEWAL_MS: u64 = 3000;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -80,6 +86,9 @@ struct Revision {
 struct Member {
     revision: u64,
     created_ms: u64,
+    /// When a node last had requests in flight to it, after it was retired.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    busy_ms: Option<u64>,
 }
 
 impl DeploymentChange {
@@ -96,14 +105,29 @@ impl DeploymentChange {
 
 impl Deployment {
     pub fn times(&mut self) -> impl Iterator<Item = &mut u64> {
-        let members = self.members.values_mut().map(|it| &mut it.created_ms);
-        members.chain([&mut self.progress_ms])
+        let members = self.members.values_mut();
+        members
+            .flat_map(|it| it.busy_ms.iter_mut().chain([&mut it.created_ms]))
+            .chain([&mut self.progress_ms])
     }
 
     /// The Nix runners that its replicas use, or may use after a rollback.
     pub fn runners(&self) -> impl Iterator<Item = String> {
+        self.templates().filter_map(|it| it.settings.runner.clone())
+    }
+
+    pub(crate) fn templates(&self) -> impl Iterator<Item = &VmDefinition> {
         let revisions = self.history.iter().chain([&self.requested, &self.active]);
-        revisions.filter_map(|it| it.template.settings.runner.clone())
+        revisions.map(|it| &*it.template)
+    }
+
+    /// When a retired replica shuts down, and the latest time to which its requests can delay that.
+    fn drain_ends_ms(&self, vm: &Vm) -> Option<(u64, u64)> {
+        let [drained_ms, latest_ms] = [self.spec.drain_s, self.spec.timeout_s]
+            .map(|seconds| Some(vm.guest.retired_ms? + u64::from(seconds) * 1000));
+        let busy_ms = self.members.get(&vm.spec.name).and_then(|it| it.busy_ms);
+        let delayed_ms = busy_ms.map(|at| at + BUSY_MS).min(latest_ms);
+        drained_ms.max(delayed_ms).zip(latest_ms)
     }
 
     pub fn is_deleting(&self) -> bool {
@@ -184,20 +208,18 @@ impl State {
 
     /// Whether a replica that is being removed has a guest, and time left to shut it down.
     fn may_shut_down(&self, it: &Deployment, vm: &Vm, now_ms: u64) -> bool {
-        let limit_s = u64::from(it.spec.drain_s) + vm.stop_wait().as_secs() + STOP_MARGIN_S;
+        let limit_s = vm.stop_wait().as_secs() + STOP_MARGIN_S;
         self.schema >= 12
             && vm.placement.is_some()
             && (vm.wanted == Wanted::Stopped
                 || vm.wanted == Wanted::Running && vm.phase == Phase::Running)
-            && vm
-                .guest
-                .retired_ms
-                .is_none_or(|at| now_ms < at + limit_s * 1000)
+            && it
+                .drain_ends_ms(vm)
+                .is_none_or(|(at, _)| now_ms < at + limit_s * 1000)
     }
 
     /// The next replica whose requests have had their time.
     fn removable<'a>(&'a self, it: &'a Deployment, now_ms: u64) -> Option<&'a Vm> {
-        let drain_ms = u64::from(it.spec.drain_s) * 1000;
         it.members
             .keys()
             .filter_map(|name| self.vms.get(name))
@@ -209,11 +231,46 @@ impl State {
                 vm.wanted != Wanted::Deleted
                     && !is_stopping
                     && (it.deleting.is_some()
-                        || vm
-                            .guest
-                            .retired_ms
-                            .is_some_and(|at| now_ms >= at + drain_ms))
+                        || it.drain_ends_ms(vm).is_some_and(|(at, _)| now_ms >= at))
             })
+    }
+
+    /// The change that keeps a retired replica running for a node's traffic to it, if one is due. A connection may last
+    /// for ever, so it does not hold up a rollout as a request does.
+    pub fn keep_draining(
+        &self,
+        name: &Name,
+        has_requests: bool,
+        now_ms: u64,
+    ) -> Option<LiveChange> {
+        let vm = self
+            .vms
+            .get(name)
+            .filter(|it| it.wanted == Wanted::Running)?;
+        let deployment = self.deployments.get(vm.guest.deployment.as_ref()?)?;
+        let (ends_ms, latest_ms) = deployment.drain_ends_ms(vm)?;
+        let is_due =
+            ends_ms < latest_ms.min(now_ms + BUSY_RENEWAL_MS) && deployment.spec.drain_s > 0;
+        let (_, generation) = vm.runs_at()?;
+        (self.schema >= 13 && is_due && (has_requests || !self.is_outdated_replica(vm))).then(
+            || LiveChange::Busy {
+                vm: name.clone(),
+                generation,
+            },
+        )
+    }
+
+    pub(crate) fn record_busy(&mut self, name: &Name, now_ms: u64) {
+        let deployment = self
+            .vms
+            .get(name)
+            .and_then(|vm| vm.guest.deployment.as_ref());
+        if let Some(deployment) = deployment.and_then(|it| self.deployments.get_mut(it))
+            && let Some(member) = deployment.members.get_mut(name)
+        {
+            // A rollout that waits for this replica's memory must not time out.
+            (member.busy_ms, deployment.progress_ms) = (Some(now_ms), now_ms);
+        }
     }
 
     /// Refuses to delete a resource that a deployment needs for its next replica, even if it has none now.
@@ -575,6 +632,7 @@ impl State {
                     Member {
                         revision,
                         created_ms: now_ms,
+                        busy_ms: None,
                     },
                 );
             }

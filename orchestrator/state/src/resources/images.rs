@@ -2,6 +2,8 @@
 //!
 //! An entry exists before the image's volumes do and until they are gone, so a crash leaves no untracked volume.
 
+mod retention;
+
 use blixard_api::image::{Image, ImageRef, Part};
 use blixard_api::model::{DiskSpec, Name, VmSpec};
 use serde::{Deserialize, Serialize};

@@ -69,7 +69,7 @@ impl State {
         labels.retain(|key, _| selecting.iter().all(|it| !it.selector.contains_key(key)));
     }
 
-    pub(crate) fn change_route(&mut self, change: &RouteChange) -> Result<(), Refused> {
+    pub(crate) fn change_route(&mut self, change: &RouteChange, at_ms: u64) -> Result<(), Refused> {
         let missing = |kind, name: &Name| ResourceError::NotFound(kind, name.clone());
         match change {
             RouteChange::PutService(service) => {
@@ -114,14 +114,13 @@ impl State {
                 self.check_ingress(ingress)?;
                 let mut stored = ingress.clone();
                 stored.tls = stored.tls.or_else(|| self.obtained_certificate(ingress));
-                self.ingresses.insert(ingress.name.clone(), stored);
-                self.forget_unused_orders();
+                let replaced = self.ingresses.insert(ingress.name.clone(), stored);
+                self.forget_unused_orders(replaced, at_ms);
             }
             RouteChange::DeleteIngress(name) => {
-                self.ingresses
-                    .remove(name)
-                    .ok_or_else(|| missing(Kind::Ingress, name))?;
-                self.forget_unused_orders();
+                let removed = self.ingresses.remove(name);
+                let removed = removed.ok_or_else(|| missing(Kind::Ingress, name))?;
+                self.forget_unused_orders(Some(removed), at_ms);
             }
         }
         Ok(())

@@ -207,6 +207,7 @@ impl State {
         self.tenancy.namespaces.remove(namespace);
         self.archive.disown(namespace);
         // A new namespace of this name must inherit nothing.
+        self.forget_orders_of(namespace);
         self.events
             .retain(|it| it.about.qualifier() != Some(namespace.as_str()));
         self.forget_stale_owners();

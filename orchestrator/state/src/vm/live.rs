@@ -43,6 +43,8 @@ pub enum LiveChange {
         generation: Generation,
         bytes: u64,
     },
+    /// A node has traffic in flight to this retired replica.
+    Busy { vm: Name, generation: Generation },
     /// Only the disks and mounts of the definition are new. A disk is added before the hypervisor has it, and removed after.
     Disks {
         vm: Box<VmDefinition>,
@@ -66,6 +68,7 @@ impl LiveChange {
             | Self::MountError { vm, .. }
             | Self::Grouping { vm, .. }
             | Self::Warmed { vm, .. }
+            | Self::Busy { vm, .. }
             | Self::Rebooted { vm, .. }
             | Self::RetryNodes { vm, .. } => vm,
             Self::Disks { vm, .. } => &vm.spec.name,
@@ -87,6 +90,7 @@ impl State {
         | LiveChange::MountError { generation, .. }
         | LiveChange::Grouping { generation, .. }
         | LiveChange::Warmed { generation, .. }
+        | LiveChange::Busy { generation, .. }
         | LiveChange::Rebooted { generation, .. }
         | LiveChange::RetryNodes { generation, .. }
         | LiveChange::Disks { generation, .. }) = change;
@@ -135,6 +139,10 @@ impl State {
             LiveChange::Rebooted { .. } => {
                 self.vm(name)?.guest.arrival = Some(crate::Arrival::Rebooted(*generation));
                 self.event(name, at_ms, "the migration failed after the handover, so the VM reboots and loses its memory".to_owned());
+                Ok(())
+            }
+            LiveChange::Busy { .. } => {
+                self.record_busy(name, at_ms);
                 Ok(())
             }
             LiveChange::Warmed { bytes, .. } => {

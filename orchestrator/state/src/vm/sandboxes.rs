@@ -107,8 +107,11 @@ pub struct Template {
     pub tags: BTreeSet<String>,
     /// It is built in, and every namespace may use it.
     pub is_shared: bool,
-    /// Its build failed, so it only caches steps.
+    /// It only caches steps: its build failed, or continued in another VM.
     pub has_failed: bool,
+    /// It caches the last stage of a build that continued in another VM.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_last_stage: bool,
     /// The sandbox that it is a snapshot of, and that sandbox's variables.
     pub source: Option<Name>,
     pub env: BTreeMap<String, String>,

@@ -104,7 +104,9 @@ impl Change {
                 | CheckpointChange::Restore { .. },
             ) => 11,
             Self::Live(LiveChange::Workload { .. } | LiveChange::Disks { .. }) => 11,
-            Self::Live(LiveChange::Warmed { .. } | LiveChange::Rebooted { .. })
+            Self::Live(
+                LiveChange::Warmed { .. } | LiveChange::Rebooted { .. } | LiveChange::Busy { .. },
+            )
             | Self::Usage(UsageChange::Creating { .. }) => 13,
             Self::Conditional { change, .. } => change.schema().max(13),
             Self::SnapshotTaken(_) => 11,

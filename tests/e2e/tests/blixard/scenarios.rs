@@ -92,6 +92,20 @@ fn a_deployment_scales_with_its_requests_and_wakes_from_zero() -> Result<()> {
     run("autoscaling", &[])
 }
 
+#[tier(standard)]
+#[requires(cluster, "skopeo", "umoci")]
+#[test]
+fn a_new_image_version_stores_only_its_changes() -> Result<()> {
+    run("versions", &[])
+}
+
+#[tier(full, workloads)]
+#[requires(cluster, "skopeo", "umoci")]
+#[test]
+fn twenty_versions_and_those_of_templates_and_functions_share_their_data() -> Result<()> {
+    run("versions", &["long"])
+}
+
 #[tier(full, faults)]
 #[requires(cluster, "cc", "nft", "nsenter")]
 #[test]

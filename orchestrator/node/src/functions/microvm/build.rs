@@ -16,18 +16,26 @@ use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_guest::protocol::{AGENT, Process, Request, STOP_FUNCTION};
 use tokio::time::{Instant, timeout};
 
-use super::{MicroVms, PARTS, boot, collect, connect, environment, mode, size};
+use super::{Connectivity, MicroVms, PARTS, boot, collect, connect, environment, mode, size};
 use crate::functions::execute::INIT_WAIT_MAX;
 use crate::functions::{Driver as _, Fault, Output, Setup};
 use crate::guest::Link;
 use crate::storage::Storage as _;
 use crate::storage::images::Upload;
 use crate::storage::images::qemu_img::{self, Location};
+use crate::storage::versions::{Delta, NewVersion};
+use orchestrator_runtime::clock::now_ms;
+use orchestrator_runtime::tasks::Task;
+use orchestrator_vmm::clones::MicroVm;
 
 pub(super) const BOOT_WAIT_MAX: Duration = Duration::from_secs(120);
 const INSTALL_WAIT_MAX: Duration = Duration::from_secs(900);
 /// A tar entry of 1 KiB may need an inode and the 16 KiB of disk that come with it. Unused space costs nothing.
 const DISK_BYTES_PER_CODE_BYTE: u64 = 16;
+/// The part in which the code is installed, if the disk then becomes a fork of the previous version's.
+pub(super) const STAGING: &str = "staging";
+/// Less code is not worth a second boot.
+const SHARED_CODE_BYTES_MIN: u64 = 1 << 20;
 /// Merges the layers in `$1` into /opt. One of them may have the `bootstrap`.
 const UNPACK_LAYERS: &str = r#"[ -d "$1" ] || exit 0
 mkdir -p /opt
@@ -51,6 +59,8 @@ pub struct Recipe {
     pub code: Option<Upload>,
     /// For a rebuild: the earlier build, whose disk has the code.
     pub source: Option<Name>,
+    /// The newest version, whose disk may have much of the code.
+    pub previous: Option<Name>,
     /// The guest's /etc/resolv.conf, if the function has a network.
     pub resolver: Option<String>,
     /// Its instances get PCI devices. The template has none, so the runtime does not start there.
@@ -88,30 +98,20 @@ impl MicroVms {
         if recipe.needs_devices {
             boot::pack(directory, recipe, &command_line)?;
         }
-        let (mut template, port) = timeout(
-            BOOT_WAIT_MAX,
-            Box::pin(
-                self.cloner
-                    .boot(directory, size(version), &disk, &command_line),
-            ),
-        )
-        .await??;
-        let network = orchestrator_network::egress::Instance {
-            function: recipe.spec.name.clone(),
-            network: recipe.spec.network.clone(),
-            policy: recipe.spec.egress.as_deref().cloned(),
-            is_build: true,
-        };
-        let _membership = self.join(&network, template.user()).await?;
-        let Ok((link, _connection)) = connect(port, BOOT_WAIT_MAX).await else {
-            let console = timeout(BOOT_WAIT_MAX, template.console())
-                .await?
-                .unwrap_or_default();
-            return Err(format!("image `{image}` did not start its guest agent within {BOOT_WAIT_MAX:?}; check the image, or give the function more memory. {}", printable(console.trim().lines().next_back().unwrap_or_default())).into());
-        };
+        let mut code = recipe.code.as_ref();
+        let is_large = code.is_some_and(|it| it.content.size_bytes >= SHARED_CODE_BYTES_MIN);
+        match recipe.previous.as_ref().filter(|_| is_large) {
+            Some(previous) => {
+                report("installing the code");
+                Box::pin(self.install_beside(previous, recipe, directory, &command_line)).await?;
+                code = None;
+            }
+            None => self.create_disk(recipe, &disk).await?,
+        }
+        let (template, link, _guards) =
+            Box::pin(self.boot_template(recipe, directory, &disk, &command_line)).await?;
         report("initializing");
-
-        timeout(INSTALL_WAIT_MAX, Box::pin(install(&link, recipe))).await??;
+        timeout(INSTALL_WAIT_MAX, Box::pin(install(&link, recipe, code))).await??;
         let built = initialize(&link, recipe).await?;
         timeout(BOOT_WAIT_MAX, template.save(directory)).await??;
 
@@ -124,7 +124,7 @@ impl MicroVms {
         self.start(
             version,
             Setup {
-                network: Some(network),
+                network: Some(network_of(recipe)),
                 ..Setup::default()
             },
         )
@@ -134,6 +134,70 @@ impl MicroVms {
             self.disks.release(&volume(&version.id, part)).await?;
         }
         Ok(built)
+    }
+
+    /// The last value keeps the agent and the network connected.
+    async fn boot_template(
+        &self,
+        recipe: &Recipe,
+        directory: &Path,
+        disk: &Name,
+        command_line: &str,
+    ) -> Result<(MicroVm, Link, (Task, Connectivity))> {
+        let boot = Box::pin(
+            self.cloner
+                .boot(directory, size(&recipe.version), disk, command_line),
+        );
+        let (mut template, port) = timeout(BOOT_WAIT_MAX, boot).await??;
+        let membership = self.join(&network_of(recipe), template.user()).await?;
+        let Ok((link, connection)) = connect(port, BOOT_WAIT_MAX).await else {
+            let console = timeout(BOOT_WAIT_MAX, template.console())
+                .await?
+                .unwrap_or_default();
+            let last = printable(console.trim().lines().next_back().unwrap_or_default());
+            return Err(format!("image `{}` did not start its guest agent within {BOOT_WAIT_MAX:?}; check the image, or give the function more memory. {last}", recipe.image).into());
+        };
+        Ok((template, link, (connection, membership)))
+    }
+
+    /// Installs the code on a temporary disk, and stores that as a fork of the previous version's disk.
+    async fn install_beside(
+        &self,
+        previous: &Name,
+        recipe: &Recipe,
+        directory: &Path,
+        command_line: &str,
+    ) -> Result {
+        let id = &recipe.version.id;
+        let (staging, disk) = (volume(id, STAGING), volume(id, "disk"));
+        self.create_disk(recipe, &staging).await?;
+        let (template, link, guards) =
+            Box::pin(self.boot_template(recipe, directory, &staging, command_line)).await?;
+        timeout(
+            INSTALL_WAIT_MAX,
+            Box::pin(install(&link, recipe, recipe.code.as_ref())),
+        )
+        .await??;
+        drop((template, guards));
+        // QEMU keeps the RAM in this file, and the snapshot must not have that of this boot.
+        std::fs::remove_file(directory.join("memory")).ok();
+        self.disks.take_snapshot(&staging, SNAPSHOT).await?;
+        let installed = format!("{staging}@{SNAPSHOT}");
+        let previous = format!("{}@{SNAPSHOT}", volume(previous, "disk"));
+        let is_written = match Delta::between(
+            &self.disks,
+            previous,
+            NewVersion::Snapshot(installed.clone()),
+        )
+        .await
+        {
+            Some(delta) => Box::pin(delta.write(&self.disks, &disk, id.as_str())).await?,
+            None => false,
+        };
+        if !is_written {
+            self.create_volume(&disk, 1, Some(installed)).await?;
+        }
+        Ok(self.disks.delete(&staging, Generation(now_ms())).await?)
     }
 
     async fn store_start_set(&self, version: &Version) -> Result<()> {
@@ -161,20 +225,11 @@ impl MicroVms {
         Ok(self.disks.take_snapshot(name, SNAPSHOT).await?)
     }
 
-    /// Downloads the image's kernel and initrd, and forks its disk.
+    /// Downloads the image's kernel and initrd.
     async fn prepare(&self, recipe: &Recipe, directory: &Path) -> Result {
         let image = &recipe.image;
-        let bytes = |part| {
-            image
-                .parts
-                .get(&part)
-                .map(|it| it.size_bytes)
-                .ok_or_else(|| {
-                    format!("image `{image}` has no {part}; use an image from an OCI source")
-                })
-        };
         for part in [Part::Kernel, Part::Initrd] {
-            let (path, len) = (directory.join(part.to_string()), bytes(part)?);
+            let (path, len) = (directory.join(part.to_string()), bytes_of(image, part)?);
             qemu_img::copy(
                 Location::Export(&self.disks.socket, part.snapshot(&image.id).as_str()),
                 Location::File(&path),
@@ -183,18 +238,26 @@ impl MicroVms {
             File::options().write(true).open(path)?.set_len(len)?;
         }
         let initrd = directory.join(Part::Initrd.to_string());
-        tokio::task::spawn_blocking(move || add_agent(&initrd)).await??;
-        let code_bytes = recipe.code.as_ref().map_or(0, |it| it.content.size_bytes);
+        Ok(tokio::task::spawn_blocking(move || add_agent(&initrd)).await??)
+    }
+
+    /// Forks the image's disk, or that of the earlier build.
+    async fn create_disk(&self, recipe: &Recipe, name: &Name) -> Result {
+        let image = &recipe.image;
+        // Rounded up, so that most versions have their inode tables in the same place.
+        let code_bytes = recipe
+            .code
+            .as_ref()
+            .map_or(0, |it| it.content.size_bytes.next_power_of_two());
         let (len, from) = match &recipe.source {
             // A fork is never smaller than its source.
             Some(id) => (1, format!("{}@{SNAPSHOT}", volume(id, "disk"))),
             None => (
-                bytes(Part::Disk)? + DISK_BYTES_PER_CODE_BYTE * code_bytes,
+                bytes_of(image, Part::Disk)? + DISK_BYTES_PER_CODE_BYTE * code_bytes,
                 Part::Disk.snapshot(&image.id).to_string(),
             ),
         };
-        self.create_volume(&volume(&recipe.version.id, "disk"), len, Some(from))
-            .await
+        self.create_volume(name, len, Some(from)).await
     }
 
     async fn create_volume(&self, name: &Name, bytes: u64, from: Option<String>) -> Result {
@@ -207,6 +270,21 @@ impl MicroVms {
         self.disks.make(&spec).await?;
         self.disks.open(name, Generation(1)).await?;
         Ok(self.disks.fit(&spec).await?)
+    }
+}
+
+fn bytes_of(image: &Image, part: Part) -> Result<u64> {
+    let content = image.parts.get(&part);
+    let missing = || format!("image `{image}` has no {part}; use an image from an OCI source");
+    Ok(content.ok_or_else(missing)?.size_bytes)
+}
+
+fn network_of(recipe: &Recipe) -> orchestrator_network::egress::Instance {
+    orchestrator_network::egress::Instance {
+        function: recipe.spec.name.clone(),
+        network: recipe.spec.network.clone(),
+        policy: recipe.spec.egress.as_deref().cloned(),
+        is_build: true,
     }
 }
 
@@ -246,8 +324,8 @@ fn add_agent(initrd: &Path) -> io::Result<()> {
     Ok(())
 }
 
-async fn install(link: &Link, recipe: &Recipe) -> Result {
-    if let Some(code) = &recipe.code {
+async fn install(link: &Link, recipe: &Recipe, code: Option<&Upload>) -> Result {
+    if let Some(code) = code {
         shell(link, &["mkdir -p /var/task"], "").await?;
         let mut session = link
             .open(Request::Upload {

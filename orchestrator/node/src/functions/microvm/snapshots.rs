@@ -342,7 +342,7 @@ impl MicroVms {
         let is_shared = cluster.known().look(|state| state.is_shared(&id));
         for part in PARTS
             .into_iter()
-            .chain([super::boot::PART])
+            .chain([super::boot::PART, super::build::STAGING])
             .filter(|_| !is_shared)
         {
             // A later attempt has a higher generation, so it can take over from a node that failed.
