@@ -3,7 +3,8 @@
 let
   inherit (lib) types;
   inherit (import ./settings.nix lib)
-    firewallInterface generatedToken loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault;
+    firewallInterface generatedToken journalAssertions journalBucket loadCredentials nullable onInterface portsOf required runtimePath
+    socketAddress toTOML withDefault;
   cfg = config.services.blixard;
   inherit (cfg) settings;
   requirements = import ../packages/requirements.nix pkgs;
@@ -159,6 +160,7 @@ in
         memory_size_gb = nullable types.numbers.positive "Approximate page cache limit in GiB.";
         shards = nullable (types.ints.between 1 64) "Serving threads. The default for a new cache depends on the host.";
       };
+      journal = journalBucket;
       qemu = {
         program = nullable types.str "QEMU binary.";
         accelerator = nullable (types.enum [ "kvm" "tcg" ]) "Defaults to KVM if it is available.";
@@ -194,7 +196,11 @@ in
   };
 
   config = lib.mkIf cfg.enable {
-    assertions = [
+    assertions = journalAssertions "blixard" settings.journal ++ [
+      {
+        assertion = settings.journal.url != null -> settings.glidefs.api == null;
+        message = "services.blixard: `settings.journal` applies only to the managed GlideFS server; set it on the external one";
+      }
       {
         assertion = clusterPorts != [ ] -> settings.glidefs.store != null || settings.glidefs.api != null;
         message = "services.blixard: a cluster needs a shared store; set `settings.glidefs.store`";

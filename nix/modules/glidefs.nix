@@ -3,8 +3,8 @@
 let
   inherit (lib) types;
   inherit (import ./settings.nix lib)
-    firewallInterface generatedToken loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault
-    withoutNulls;
+    firewallInterface generatedToken journalAssertions journalBucket loadCredentials nullable onInterface portsOf required runtimePath
+    socketAddress toTOML withDefault withoutNulls;
   cfg = config.services.glidefs;
   inherit (cfg.settings.servers) api nbd;
   usesCeph = cfg.settings.ceph.pool != null || lib.hasPrefix "rados://" cfg.settings.storage.url;
@@ -95,8 +95,8 @@ let
     exec /etc/glidefs/glidefs run -c "$config"
   '';
 
-  directories = [ cfg.settings.cache.dir ]
-    ++ lib.optional (lib.hasPrefix "file://" cfg.settings.storage.url) (lib.removePrefix "file://" cfg.settings.storage.url);
+  directoryOf = url: lib.optional (url != null && lib.hasPrefix "file://" url) (lib.removePrefix "file://" url);
+  directories = [ cfg.settings.cache.dir ] ++ directoryOf cfg.settings.storage.url ++ directoryOf cfg.settings.journal.url;
   socketDirectories = lib.optional (nbd.unix_socket != null) (dirOf nbd.unix_socket);
 
   apiArguments = lib.escapeShellArgs (
@@ -208,6 +208,9 @@ in
         application_credentials = nullable runtimePath "File with application default credentials.";
         allow_http = nullable types.bool "Allow an endpoint without TLS.";
       };
+      journal = journalBucket // {
+        enabled = nullable types.bool "Set it to false while a node that may take over runs a release before 0.5.0.";
+      };
       ceph = {
         conf = nullable runtimePath "File that names the monitors and the keyring. Defaults to /etc/ceph/ceph.conf.";
         user = nullable types.str "The cephx user. Defaults to admin.";
@@ -221,7 +224,7 @@ in
   };
 
   config = lib.mkIf cfg.enable {
-    assertions = [
+    assertions = journalAssertions "glidefs" cfg.settings.journal ++ [
       {
         assertion = nbd.durability == "ceph" -> cfg.settings.ceph.pool != null;
         message = "services.glidefs: `ceph` durability requires `settings.ceph.pool`";

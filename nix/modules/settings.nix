@@ -32,6 +32,27 @@ rec {
     merge = lib.mergeEqualOption;
   };
 
+  # The keys of `[journal]` that both daemons have.
+  journalBucket = {
+    url = nullable types.str "A faster bucket for the journals of `store` durability, identical on all nodes.";
+    endpoint = nullable types.str "Its S3 endpoint URL. Defaults to the store's.";
+    region = nullable types.str "Its S3 region. Defaults to the store's.";
+    allow_http = nullable types.bool "Allow an endpoint without TLS. Defaults to the store's setting.";
+    # Not systemd credentials: those are copied once, and the server rereads these files when keys rotate.
+    access_key_id_file = nullable runtimePath "File with its access key ID. Defaults to the store's credentials.";
+    secret_access_key_file = nullable runtimePath "File with its secret access key.";
+  };
+  journalAssertions = service: journal: [
+    {
+      assertion = journal.url == null -> builtins.all (key: journal.${key} == null) (builtins.attrNames journalBucket);
+      message = "services.${service}: the settings of the journal's bucket require `settings.journal.url`";
+    }
+    {
+      assertion = (journal.access_key_id_file == null) == (journal.secret_access_key_file == null);
+      message = "services.${service}: set both key files in `settings.journal`, or neither";
+    }
+  ];
+
   # services.glidefs creates this file, and services.blixard reads it.
   generatedToken = "/var/lib/glidefs/api-token";
 

@@ -62,6 +62,10 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
         endpoint = "http://127.0.0.1:9000"; default_region = "test"; allow_http = true;
         access_key_id_file = secret; secret_access_key_file = secret; session_token_file = secret;
       };
+      journal = {
+        enabled = true; url = "file://${work}/journal"; endpoint = "http://127.0.0.1:9000"; region = "test"; allow_http = true;
+        access_key_id_file = secret; secret_access_key_file = secret;
+      };
       log = { format = "json"; level = "warn"; };
     };
   };
@@ -74,6 +78,7 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
     settings = {
       name = "managed"; data_dir = "${work}/managed";
       cache = { disk_size_gb = 2; memory_size_gb = 0.5; shards = 2; };
+      journal = { url = "file://${work}/journal"; region = "test"; access_key_id_file = secret; secret_access_key_file = secret; };
     };
   };
 
@@ -115,5 +120,5 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
     };
   };
 
-  invalid = host "blixard" { settings.listen = "[::1]:7443"; firewall.openLambda = true; };
+  invalid = host "blixard" { settings = { listen = "[::1]:7443"; journal.access_key_id_file = secret; }; firewall.openLambda = true; };
 })
