@@ -9,7 +9,9 @@ NAMES='
     def node: object("DaemonSet").spec.template.spec;
     def controller: object("Deployment").spec.template.spec;
     def server: node.initContainers[-1];
-    def config: object("ConfigMap").data["glidefs.toml"];
+    def config: object("ConfigMap").data["server.toml"];
+    def journal: [config | splits("\n") | select(startswith("journal."))];
+    def is_journal_on: object("ConfigMap").metadata.annotations["glidefs.csi/journal"] == "true";
     def volume($name): first(node.volumes[] | select(.name == $name)) // null;
     def variable($name): first(.env[] | select(.name == $name)) // null;
     def mount($path): first(.volumeMounts[] | select(.mountPath == $path and .subPath == null)).name // null;
@@ -55,6 +57,7 @@ expect_defaults() {
     # The driver of 0.4.0 reads only the variable.
     expect 'all(node, controller | .containers[0]; variable("GLIDEFS_API_TOKEN").valueFrom.secretKeyRef == {name: "glidefs-api", key: "token"})'
     expect 'volume("store-keys") == null and (config | contains("access_key") | not)'
+    expect 'is_journal_on and journal == [] and volume("journal-keys") == null'
 }
 
 render
@@ -62,7 +65,7 @@ expect_defaults
 expect 'all(server, node.containers[], controller.containers[]; .resources.requests.memory)'
 
 # `helm upgrade --reuse-values` from 0.4.0 has none of the newer values.
-render --set node=null,serviceMonitor=null,storage.ca=null,storage.reloadKeys=null \
+render --set node=null,journal=null,serviceMonitor=null,storage.ca=null,storage.reloadKeys=null \
     --set "$(printf 'controller.%s=null,' tolerations affinity priorityClassName updateStrategy pluginResources sidecarResources)"
 expect_defaults
 
@@ -111,6 +114,26 @@ expect 'all(node.containers[].volumeMounts[]; .name != "store-keys")'
 # A password file would lose a trailing newline that the variable has, and then no longer open the keyring.
 expect 'server.envFrom == [{secretRef: {name: "s3"}}] and (config | contains("{GLIDEFS_PASSWORD}"))'
 refuses 'needs storage.secret' --set storage.reloadKeys=true
+
+# Without a cluster, the lookup finds no annotation, as after 0.4.0.
+for options in --is-upgrade '--is-upgrade --set journal=null' '--set journal.enabled=false'; do
+    # shellcheck disable=SC2086 # Several options.
+    render $options
+    expect '(is_journal_on | not) and journal == ["journal.enabled = false"]'
+    expect 'volume("config").configMap.items == [{key: "server.toml", path: "glidefs.toml"}]'
+    expect 'object("ConfigMap").data["glidefs.toml"] | contains("storage.url") and (contains("journal") | not)'
+done
+render --is-upgrade --set journal.enabled=true
+expect_defaults
+render --set journal.url=s3://fast/a,journal.endpoint=http://minio:9000,journal.region=near,journal.secret=fast
+expect 'journal[:4] == ["journal.url = \"s3://fast/a\"", "journal.endpoint = \"http://minio:9000\"", "journal.allow_http = true", "journal.region = \"near\""]'
+expect 'journal[4:] | length == 2 and all(contains("_file = \"/run/secrets/journal-keys/AWS_"))'
+expect 'volume("journal-keys").secret == {secretName: "fast", defaultMode: 256} and (server | mount("/run/secrets/journal-keys")) == "journal-keys"'
+expect 'all(node.containers[].volumeMounts[]; .name != "journal-keys")'
+render --set journal.url=s3://fast/a,journal.endpoint=http://minio:9000,journal.allowHttp=false
+expect 'journal[2:] == ["journal.allow_http = false"]'
+refuses 'need journal.url' --set journal.secret=fast
+refuses 'true, false or auto' --set journal.enabled=off
 
 render --set node.modprobeImage=busybox:1
 expect 'node.initContainers[0] | .image == "busybox:1" and .securityContext.privileged and (.command[2] | contains("modprobe nbd"))'

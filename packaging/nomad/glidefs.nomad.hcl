@@ -19,6 +19,12 @@ variable "region" {
   default = "us-east-1"
 }
 
+variable "journal" {
+  description = "Set it to false until every client runs GlideFS 0.5.0 or later. Flushes then wait for a publish"
+  type        = bool
+  default     = true
+}
+
 variable "bin_dir" {
   default = "/usr/local/bin"
 }
@@ -147,6 +153,7 @@ job "glidefs" {
         AWS_REGION = var.region
         CACHE_DIR  = var.cache_dir
         CACHE_SIZE = var.cache_size
+        JOURNAL    = var.journal ? "on" : "off"
       }
 
       template {
@@ -167,6 +174,9 @@ job "glidefs" {
           {{ if env "ENDPOINT" }}
           aws.endpoint = "$${ENDPOINT}"
           aws.allow_http = {{ env "ENDPOINT" | regexMatch "^http://" }}
+          {{ end }}
+          {{ if eq (env "JOURNAL") "off" }}
+          journal.enabled = false
           {{ end }}
           servers.nbd.unix_socket = "/run/glidefs-nomad/nbd.sock"
           servers.api.address = "$${NOMAD_ADDR_api}"

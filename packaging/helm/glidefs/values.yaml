@@ -20,6 +20,22 @@ storage:
   # For an S3 endpoint with a private CA: the name of a ConfigMap or of a Secret, and its key with the PEM certificates.
   ca: {configMap: "", secret: "", key: ca.crt}
 
+# With `store` durability, each flush writes one small object to a journal.
+journal:
+  # true, false or auto. With false, each flush waits for a publish, so a node with release 0.4.0 can still take a volume over.
+  # auto turns it on in a new release, and keeps the previous choice in an upgrade, which is off after 0.4.0. Tools that only render
+  # the chart, such as Argo CD, always get on. The image of 0.4.0 does not start with the journal off, or with a url.
+  enabled: auto
+  # A faster bucket, such as s3://fast-bucket/cluster-a. By default the journal is in storage.url.
+  url: ""
+  # These default to the values under storage.
+  endpoint: ""
+  region: ""
+  # By default, an http:// endpoint is allowed if you name one.
+  allowHttp: null
+  # A Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Leave it empty to use the store's credentials.
+  secret: ""
+
 cache:
   # A directory on each node's local SSD. It holds the only copy of unpublished writes, so it must outlive the pod.
   hostPath: /var/lib/glidefs

@@ -42,6 +42,49 @@ servers.api.tls.key_file = "/run/secrets/glidefs/tls.key"
 {{ .Values.extraConfig }}
 {{- end }}
 
+{{/* "true" or "false". The ConfigMap's annotation carries the choice from one upgrade to the next, and 0.4.0 has none. */}}
+{{- define "glidefs.journalEnabled" -}}
+{{- $enabled := dig "enabled" "auto" (.Values.journal | default dict) | toString }}
+{{- if has $enabled (list "true" "false") }}
+{{- $enabled }}
+{{- else if ne $enabled "auto" }}
+{{- fail "journal.enabled must be true, false or auto" }}
+{{- else }}
+{{- $previous := lookup "v1" "ConfigMap" .Release.Namespace "glidefs" | dig "metadata" "annotations" "glidefs.csi/journal" "false" }}
+{{- or .Release.IsInstall (eq $previous "true") }}
+{{- end }}
+{{- end }}
+
+{{/* glidefs.config, and the keys that a server of 0.4.0 rejects. They come first, because extraConfig may open a table. */}}
+{{- define "glidefs.serverConfig" -}}
+{{- $journal := .Values.journal | default dict }}
+{{- if and (not $journal.url) (or $journal.endpoint $journal.region $journal.secret) }}
+{{- fail "journal.endpoint, journal.region and journal.secret need journal.url" }}
+{{- end }}
+{{- if eq (include "glidefs.journalEnabled" .) "false" -}}
+journal.enabled = false
+{{ end }}
+{{- with $journal.url -}}
+journal.url = {{ include "glidefs.text" . }}
+{{ end }}
+{{- with $journal.endpoint -}}
+journal.endpoint = {{ include "glidefs.text" . }}
+{{ end }}
+{{- if kindIs "bool" $journal.allowHttp -}}
+journal.allow_http = {{ $journal.allowHttp }}
+{{ else if $journal.endpoint -}}
+journal.allow_http = {{ hasPrefix "http://" $journal.endpoint }}
+{{ end }}
+{{- with $journal.region -}}
+journal.region = {{ include "glidefs.text" . }}
+{{ end }}
+{{- if $journal.secret -}}
+journal.access_key_id_file = "/run/secrets/journal-keys/AWS_ACCESS_KEY_ID"
+journal.secret_access_key_file = "/run/secrets/journal-keys/AWS_SECRET_ACCESS_KEY"
+{{ end }}
+{{- include "glidefs.config" . }}
+{{- end }}
+
 {{/* The volume source of the store's CA, if it has one. */}}
 {{- define "glidefs.storeCa" -}}
 {{- $ca := .Values.storage.ca | default dict }}

@@ -1,4 +1,5 @@
 {{- $node := .Values.node | default dict }}
+{{- $journal := .Values.journal | default dict }}
 {{- $strategy := $node.updateStrategy | default (dict "type" "RollingUpdate") }}
 {{- if not (has (dig "rollingUpdate" "maxSurge" 0 $strategy | toString) (list "0" "0%")) }}
 {{- fail "node.updateStrategy cannot have a maxSurge, because two servers cannot share a node's cache and port; use maxUnavailable" }}
@@ -10,8 +11,13 @@ automountServiceAccountToken: false
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata: {name: glidefs, namespace: {{ .Release.Namespace | quote }}}
+metadata:
+  name: glidefs
+  namespace: {{ .Release.Namespace | quote }}
+  annotations: {glidefs.csi/journal: {{ include "glidefs.journalEnabled" . | quote }}}
 data:
+  server.toml: {{ include "glidefs.serverConfig" . | toJson }}
+  # A pod of 0.4.0 reads this key if its server restarts during an upgrade.
   glidefs.toml: {{ include "glidefs.config" . | toJson }}
 ---
 apiVersion: apps/v1
@@ -24,7 +30,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: glidefs, app.kubernetes.io/component: node}
       annotations:
-        checksum/config: {{ include "glidefs.config" . | sha256sum }}
+        checksum/config: {{ include "glidefs.serverConfig" . | sha256sum }}
         kubectl.kubernetes.io/default-container: server
     spec:
       {{- include "glidefs.pod" . | nindent 6 }}
@@ -73,6 +79,9 @@ spec:
             {{- if .Values.storage.reloadKeys }}
             - {name: store-keys, mountPath: /run/secrets/store-keys, readOnly: true}
             {{- end }}
+            {{- if $journal.secret }}
+            - {name: journal-keys, mountPath: /run/secrets/journal-keys, readOnly: true}
+            {{- end }}
             {{- if include "glidefs.storeCa" . }}
             - {name: store-ca, mountPath: /run/secrets/store, readOnly: true}
             {{- end }}
@@ -95,7 +104,7 @@ spec:
             - {name: dev, mountPath: /dev}
             - {name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: Bidirectional}
       volumes:
-        - {name: config, configMap: {name: glidefs}}
+        - {name: config, configMap: {name: glidefs, items: [{key: server.toml, path: glidefs.toml}]}}
         - {name: api, secret: {secretName: {{ include "glidefs.apiSecret" . }}, defaultMode: 256}}
         - {name: cache, hostPath: {path: {{ quote .Values.cache.hostPath }}, type: DirectoryOrCreate}}
         - {name: nbd, emptyDir: {}}
@@ -106,6 +115,9 @@ spec:
         - {name: kubelet, hostPath: {path: {{ quote .Values.kubeletDir }}, type: Directory}}
         {{- if .Values.storage.reloadKeys }}
         - {name: store-keys, secret: {secretName: {{ required "storage.reloadKeys needs storage.secret" .Values.storage.secret | quote }}, defaultMode: 256}}
+        {{- end }}
+        {{- with $journal.secret }}
+        - {name: journal-keys, secret: {secretName: {{ quote . }}, defaultMode: 256}}
         {{- end }}
         {{- with include "glidefs.storeCa" . }}
         - {name: store-ca, {{ . }}}
