@@ -130,8 +130,8 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "Export {{ $labels.export }} on {{ $labels.instance }} cannot use its Ceph journal. Flushes wait for the object store."
-          runbook: docs/runbooks/ceph.md
+          summary: "Export {{ $labels.export }} on {{ $labels.instance }} cannot use its journal. Flushes wait for a publish."
+          runbook: docs/runbooks/journal.md
 
       - alert: GlidefsCacheDiskFull
         expr: glidefs_cache_disk_full == 1
