@@ -18,3 +18,4 @@ pub mod live_forks;
 pub mod owners;
 mod segments;
 pub mod space;
+pub mod store_journal;

@@ -5,7 +5,9 @@ use std::process::ExitCode;
 use anyhow::{Result, ensure};
 use clap::Parser;
 use glidefs_model::check::{Bounds, Scene, Seen, explore};
-use glidefs_model::{groups, inline, joins, journal, lax_store, live_forks, owners, space};
+use glidefs_model::{
+    groups, inline, joins, journal, lax_store, live_forks, owners, space, store_journal,
+};
 use serde_json::{Value, json};
 
 #[derive(Debug, Parser)]
@@ -82,6 +84,7 @@ fn all_models(arguments: &Arguments, rules: Rules) -> Vec<Seen> {
         model::<inline::Scene>(arguments, rules),
         model::<joins::Scene>(arguments, rules),
         model::<journal::Scene>(arguments, rules),
+        model::<store_journal::Scene>(arguments, rules),
         model::<lax_store::Scene>(arguments, rules),
         model::<live_forks::Scene>(arguments, rules),
     ]

@@ -2,7 +2,9 @@
 
 use clap::ValueEnum;
 use glidefs_model::check::{Bounds, Scene, explore};
-use glidefs_model::{groups, inline, joins, journal, lax_store, live_forks, owners, space};
+use glidefs_model::{
+    groups, inline, joins, journal, lax_store, live_forks, owners, space, store_journal,
+};
 
 const BOUNDS: Bounds = Bounds {
     threads: 2,
@@ -81,6 +83,8 @@ fn every_mistake_about_joins_is_found() {
 fn a_journaled_flush_survives_and_every_mistake_is_found() {
     holds::<journal::Scene>();
     finds_every_mistake::<journal::Scene>();
+    holds::<store_journal::Scene>();
+    finds_every_mistake::<store_journal::Scene>();
 }
 
 #[test]
