@@ -3,7 +3,6 @@
 #
 #   store-cost.sh requests [DELAY_MS BLOCKS] PUT cost of 200 writes/s, at the default or this sync_delay_ms and blocks_per_batch
 #   store-cost.sh small                      PUT cost of 16 KiB per sync, at the default settings
-#   store-cost.sh flushes DURABILITY         latency and PUTs of a 4 KiB write with a flush, by one writer and by 16
 #   store-cost.sh gc MIB                     garbage collection in a volume of this size; needs twice that in free space
 #
 # `gc` counts only bytes, which latency does not change, so its store is a directory.
@@ -49,19 +48,6 @@ small() {
     cost --thinktime_blocks 4 --thinktime "${PAUSE:-9s}"
 }
 
-flushes() {
-    local writers before
-    start_with "servers.nbd.durability = \"$1\"
-servers.nbd.shared = true"
-    for writers in 1 16; do
-        before="$(puts)"
-        write --rw randwrite --fsync 1 --numjobs $writers --group_reporting --time_based --runtime 15 \
-            --output-format json --output "$WORK/fio.json"
-        jq -c ".jobs[0] | {writers: $writers, flushes_per_s: .write.iops, flush_ms: (.sync.lat_ns.percentile | map_values(. / 1e6) |
-            {p50: .[\"50.000000\"], p99: .[\"99.000000\"]}), puts_per_flush: (($(puts) - $before) / .write.total_ios)}" "$WORK/fio.json"
-    done
-}
-
 # The map's bytes are the uploads that are neither new nor repacked segments.
 traffic() {
     jq -cn "{moved: $(metric export_repacked_bytes), deleted: $(metric export_collected_bytes), read: $(metric store_received_bytes)} |
@@ -89,6 +75,6 @@ servers.nbd.grace_s = 3600" # An export that closes loses its counters.
 }
 
 case "${1:-}:$#" in
-    requests:[13] | small:1 | flushes:2 | gc:2) "$@" ;;
-    *) fail 'usage: store-cost.sh requests [DELAY_MS BLOCKS] | small | flushes DURABILITY | gc MIB' ;;
+    requests:[13] | small:1 | gc:2) "$@" ;;
+    *) fail 'usage: store-cost.sh requests [DELAY_MS BLOCKS] | small | gc MIB' ;;
 esac

@@ -230,8 +230,25 @@ pub struct HostConfig {
     /// The PCI devices that guests can get, by a name such as `gpu`. Devices with one name are interchangeable.
     pub devices: BTreeMap<Name, Vec<PciAddress>>,
     pub acme: Option<AcmeConfig>,
+    pub journal: Option<JournalConfig>,
     pub logs: LogsConfig,
     pub registry: RegistryConfig,
+}
+
+/// A faster bucket for the flushes of `durable` disks, identical on all nodes. A change takes effect when the managed GlideFS
+/// server next starts.
+#[derive(Clone, Debug, Deserialize, serde::Serialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct JournalConfig {
+    /// Such as `s3://BUCKET/PREFIX`.
+    pub url: String,
+    /// Each of the others defaults to that of `glidefs.store`.
+    pub endpoint: Option<String>,
+    pub region: Option<String>,
+    pub allow_http: Option<bool>,
+    pub access_key_id_file: Option<PathBuf>,
+    pub secret_access_key_file: Option<PathBuf>,
 }
 
 /// How this node pulls OCI images.
@@ -490,7 +507,7 @@ impl Config {
 fn parse(text: &str) -> Result<(Config, HostConfig), toml::de::Error> {
     let mut root = toml::de::DeTable::parse(text)?;
     let host = HostConfig::deserialize(toml::Deserializer::from(root.clone()))?;
-    for table in ["acme", "cache", "devices", "logs", "registry"] {
+    for table in ["acme", "cache", "devices", "journal", "logs", "registry"] {
         root.get_mut().remove(table);
     }
     Ok((Config::deserialize(toml::Deserializer::from(root))?, host))

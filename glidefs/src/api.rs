@@ -314,7 +314,7 @@ async fn delete_one(
 
 #[derive(Debug, Deserialize, ToSchema)]
 struct JournalQuery {
-    /// Continue if the export's Ceph journal cannot be read.
+    /// Continue if the export's journal cannot be read.
     #[serde(default)]
     without_journal: bool,
 }
@@ -322,7 +322,7 @@ struct JournalQuery {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(default)]
 struct PromoteQuery {
-    /// Continue if the export's Ceph journal cannot be read.
+    /// Continue if the export's journal cannot be read.
     without_journal: bool,
     /// Record the generation only in this export, not in the rest of its group.
     member: bool,
@@ -614,10 +614,8 @@ fn damage_routes() -> Router<Api> {
 async fn all_metrics(State(api): State<Api>) -> Result<Response, ApiError> {
     let scrub = api.scrub.borrow().clone();
     let meters = api.control.call(Request::Meters).await?;
-    let journals = placement::list_journals(State(api))
-        .await
-        .map(|it| it.0)
-        .unwrap_or_default();
+    let list = |reply| Request::Placement(PlacementRequest::ListJournals(reply));
+    let journals = api.control.call(list).await.unwrap_or_default();
     let text = metrics::render_all(meters, metrics::Process::now(), journals, scrub);
     Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response())
 }

@@ -14,6 +14,7 @@ mod error;
 mod expand;
 mod exports;
 mod full;
+mod journal;
 mod secret;
 mod size;
 mod source;
@@ -456,41 +457,45 @@ fn read_access(source: &mut Source<'_>, environment: &Environment) -> StoreAcces
         variable(&["AWS_ALLOW_HTTP"]).is_some_and(|text| text == "true" || text == "1")
     });
     if let Some(endpoint) = &endpoint {
-        check_endpoint(source, endpoint, allow_http);
+        check_endpoint(source, "aws", endpoint, allow_http);
     }
     StoreAccess {
         endpoint,
         region: Some(region),
         allow_http,
-        ..read_keys(source, environment)
+        ..read_keys(source, environment, "aws")
     }
 }
 
 /// Takes the key pair from the configuration and the files it names, or else from the environment. The session token
 /// comes from the same source, because it is valid only for its own pair.
-fn read_keys(source: &mut Source<'_>, environment: &Environment) -> StoreAccess {
-    const ID: &str = "aws.access_key_id";
-    const SECRET: &str = "aws.secret_access_key";
-    const TOKEN_FILE: &str = "aws.session_token_file";
-    let id = source.found_secret(ID, "aws.access_key_id_file");
-    let secret = source.found_secret(SECRET, "aws.secret_access_key_file");
-    let token = source.found_secret("aws.session_token", TOKEN_FILE);
-    let [id, secret, token] = [(ID, id), (SECRET, secret), (TOKEN_FILE, token)]
+fn read_keys(source: &mut Source<'_>, environment: &Environment, table: &str) -> StoreAccess {
+    let names = [
+        "access_key_id",
+        "secret_access_key",
+        "session_token",
+        "session_token_file",
+    ]
+    .map(|name| format!("{table}.{name}"));
+    let [id_key, secret_key, token_key, token_file] = names.each_ref().map(String::as_str);
+    let [id, secret, token] =
+        [id_key, secret_key, token_key].map(|key| source.found_secret(key, &format!("{key}_file")));
+    let [id, secret, token] = [(id_key, id), (secret_key, secret), (token_file, token)]
         .map(|(key, found)| source.store_key(key, found?));
     let is_given = |key: &str| source.has(key) || source.has(&format!("{key}_file"));
-    let (has_id, has_secret) = (is_given(ID), is_given(SECRET));
+    let (has_id, has_secret) = (is_given(id_key), is_given(secret_key));
     if has_id != has_secret {
-        let remedy = format!("set both `{ID}` and `{SECRET}`, or neither");
-        let key = if has_id { ID } else { SECRET };
+        let remedy = format!("set both `{id_key}` and `{secret_key}`, or neither");
+        let key = if has_id { id_key } else { secret_key };
         source.problem(key, "is only half of a key pair", remedy);
-    } else if !has_id && source.has(TOKEN_FILE) {
-        let remedy = format!("also set `{ID}_file` and `{SECRET}_file`");
-        source.problem(TOKEN_FILE, "is set without its access keys", remedy);
-    } else if !has_id && source.has("aws.session_token") {
+    } else if !has_id && source.has(token_file) {
+        let remedy = format!("also set `{id_key}_file` and `{secret_key}_file`");
+        source.problem(token_file, "is set without its access keys", remedy);
+    } else if !has_id && source.has(token_key) {
         source.problem(
-            "aws.session_token",
+            token_key,
             "is set without its access keys",
-            format!("also set `{ID}` and `{SECRET}`"),
+            format!("also set `{id_key}` and `{secret_key}`"),
         );
     }
     match (id, secret) {
@@ -505,13 +510,17 @@ fn read_keys(source: &mut Source<'_>, environment: &Environment) -> StoreAccess 
             },
             ..StoreAccess::default()
         },
-        // The problem has already been reported.
-        _ if has_id || has_secret => StoreAccess::default(),
+        // The problem has already been reported, or the caller uses the keys of [aws].
+        _ if has_id || has_secret || table != "aws" => StoreAccess::default(),
         _ => {
             let keys = environment.store_keys();
             let [id, secret, token] = keys
                 .map_err(|wrong| {
-                    source.problem(ID, format!("is not set, and {wrong}"), "correct that file");
+                    source.problem(
+                        id_key,
+                        format!("is not set, and {wrong}"),
+                        "correct that file",
+                    );
                 })
                 .unwrap_or_default();
             StoreAccess {
@@ -524,18 +533,18 @@ fn read_keys(source: &mut Source<'_>, environment: &Environment) -> StoreAccess 
     }
 }
 
-fn check_endpoint(source: &mut Source<'_>, endpoint: &str, allow_http: bool) {
+fn check_endpoint(source: &mut Source<'_>, table: &str, endpoint: &str, allow_http: bool) {
     if endpoint.starts_with("http://") {
         if !allow_http {
             source.problem(
-                "aws.endpoint",
+                &format!("{table}.endpoint"),
                 "is plain http, so traffic can be read and modified in transit",
-                "use https, or add allow_http = true under [aws] on a trusted network",
+                format!("use https, or add allow_http = true under [{table}] on a trusted network"),
             );
         }
     } else if !endpoint.starts_with("https://") {
         source.problem(
-            "aws.endpoint",
+            &format!("{table}.endpoint"),
             "is not an http or https URL",
             "use a URL such as https://s3.example.com or http://127.0.0.1:9000",
         );

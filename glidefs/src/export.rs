@@ -135,7 +135,7 @@ pub struct Export<W: World> {
     /// Progress of the cache warm-up.
     pub(crate) warm: Warm,
     pub(crate) hot: Hot,
-    working_set: WorkingSet,
+    pub(crate) working_set: WorkingSet,
     /// A maintenance pass is queued.
     pub(crate) is_to_be_tidied: Cell<bool>,
     /// The export that replaced this prepared or read-only one.
@@ -416,6 +416,9 @@ impl<W: World> Export<W> {
         };
         let failures = self.orders.failures();
         let _draining = self.orders.draining();
+        if let Some((journal, _)) = self.journal.get() {
+            journal.stop_store_session();
+        }
         self.orders.drain(target);
         loop {
             let news = self.orders.news.notified();
@@ -437,12 +440,15 @@ impl<W: World> Export<W> {
         }
     }
 
-    /// Whether a drain waits for a root without inline segments.
+    /// Whether a drain waits for a root without inline segments or a journal in the store, which older releases read.
     pub(crate) fn must_spill(&self) -> bool {
         self.orders.is_draining()
             && self.role() == Role::ReadWrite
             && self.orders.halted().is_none()
-            && self.frames.volume().is_some_and(|it| it.has_inline())
+            && self
+                .frames
+                .volume()
+                .is_some_and(|it| it.has_inline() || journal::store_session(&[it]).is_some())
     }
 
     /// The reason why the export can no longer publish, if any.

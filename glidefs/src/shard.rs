@@ -70,6 +70,7 @@ use crate::export::registry::Registry;
 use crate::operations::Operations;
 use crate::sync::plan::SegmentLimits;
 use answer::Answers;
+use glidefs_volume::journal::JournalBucket;
 
 /// Backoff for reopening a cached volume while the store is unavailable.
 const BRING_BACK: Backoff = Backoff {
@@ -180,6 +181,20 @@ impl<W: World> Shard<W> {
         config: ShardConfig,
         journal: JournalConfig,
     ) -> Result<Self, ShardError> {
+        Box::pin(Self::open_with_journal_bucket(
+            world, store, config, journal, None,
+        ))
+        .await
+    }
+
+    /// Like [`Self::open_with_journal`], with another bucket for the journals of `store` durability.
+    pub async fn open_with_journal_bucket(
+        world: W,
+        store: W::Store,
+        config: ShardConfig,
+        journal: JournalConfig,
+        journal_store: Option<W::Store>,
+    ) -> Result<Self, ShardError> {
         let directory = config.cache.dir.clone();
         let cache = Box::pin(Cache::open(world.clone(), config.cache)).await?;
         let (regroups, unfinished) = Regroups::open(world.clone(), &directory)
@@ -220,6 +235,7 @@ impl<W: World> Shard<W> {
             placed_root_format: Cell::new(0),
             replaying: Semaphore::new(crate::export::journal::REPLAYS_MAX),
             journal,
+            journal_bucket: journal_store.map(|it| JournalBucket::new(world.clone(), it)),
             residency: Residency::default(),
             closing: Cell::new(false),
             keeps_maps_offline: Cell::new(false),

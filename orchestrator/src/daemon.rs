@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use blixard_api::client::{Client, Dial};
-use blixard_api::config::{CacheConfig, Config, HostConfig};
+use blixard_api::config::{Config, HostConfig};
 use blixard_api::model::{Name, Resources, is_plain_label};
 #[doc(hidden)]
 pub use blixard_api::paths::SOCKET;
@@ -109,7 +109,7 @@ pub(crate) async fn run_on_host(
         refuse_if_left(&folders.data)?;
         listen_on_tailnet(&mut config).await?;
         let glidefs;
-        (glidefs, own) = disks(&config, host.cache.clone(), &folders).await?;
+        (glidefs, own) = disks(&config, &host, &folders).await?;
         come_in(&config, &folders, stored, invitation, glidefs, host).await
     };
     let node = opened
@@ -643,7 +643,7 @@ impl Folders {
 
 async fn disks(
     config: &Config,
-    cache: CacheConfig,
+    host: &HostConfig,
     folders: &Folders,
 ) -> Result<(GlideFs, Option<ManagedGlideFs>), NodeError> {
     let named = config
@@ -652,9 +652,17 @@ async fn disks(
         .as_ref()
         .zip(config.glidefs.socket.as_ref());
     let Some((api, socket)) = named else {
-        let own = ManagedGlideFs::start_with_cache(&folders.data, &config.glidefs, cache).await?;
+        let (cache, journal) = (host.cache.clone(), host.journal.clone());
+        let own =
+            ManagedGlideFs::start_with_journal(&folders.data, &config.glidefs, cache, journal)
+                .await?;
         return Ok((own.glidefs.clone(), Some(own)));
     };
+    if host.journal.is_some() {
+        tracing::warn!(
+            "[journal] has no effect on the server at `glidefs.api`; set it in that server's configuration"
+        );
+    }
     let named = GlideFs {
         api: Client {
             address: orchestrator_node::credentials::glidefs_address(api),

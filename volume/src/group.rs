@@ -26,8 +26,7 @@ use crate::crypto::keys::Secret;
 use crate::format::envelope::Envelope;
 use crate::format::name::{NAME_BYTES_MAX, VolumeName};
 use crate::format::root::{
-    FORMAT_DURABILITY, FORMAT_INLINE, GroupRef, Home, Root, Snapshot, State, Stored,
-    TAIL_SEGMENTS_MAX,
+    FORMAT_DURABILITY, GroupRef, Home, Root, Snapshot, State, Stored, TAIL_SEGMENTS_MAX,
 };
 
 pub(crate) const FORMAT: u16 = 1;
@@ -42,7 +41,7 @@ pub(crate) const GROWTH_BYTES_MAX: usize = 2 << 20;
 
 pub(crate) const ENVELOPE: Envelope = Envelope {
     magic: *b"GLIDGRUP",
-    known: FORMAT_INLINE,
+    known: crate::journal::FORMAT_JOURNAL,
     body_bytes_max: 4 << 20,
 };
 

@@ -14,6 +14,9 @@ pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 /// The largest object that is read whole. An oversized object at a metadata key must not exhaust the node's memory.
 pub const WHOLE_BYTES_MAX: u64 = 8 << 20;
 
+/// Starts the keys of journals. Those objects last for seconds, so they never get a storage class with a minimum duration.
+pub const JOURNALS: &str = "journal/";
+
 /// The store's identifier for a version of an object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ETag(pub String);

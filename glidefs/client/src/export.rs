@@ -76,6 +76,10 @@ impl<'a> Export<'a> {
         self.call(Method::POST, "/detach")
     }
 
+    pub fn detach_without_boot_object(self) -> Call<ExportDocument> {
+        self.detach().query("boot", Some(false))
+    }
+
     /// Releases the volume whichever node has it, and invalidates the devices that are attached to it.
     pub fn fence(self, expected_epoch: u64) -> Call<ExportDocument> {
         self.call(Method::POST, "/fence")

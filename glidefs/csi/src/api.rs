@@ -19,8 +19,8 @@ use crate::client::{CONNECT_WAIT_MAX, Credentials, ReloadingClient};
 const PROBES_MAX: u32 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Every release that has this driver reads this format.
-const ROOT_FORMAT: u16 = 4;
+/// Every release that has this driver reads format 4. The server's `journal.enabled` decides whether it writes format 5.
+const ROOT_FORMAT: u16 = 5;
 
 /// The server of one node.
 #[derive(Clone, Debug)]

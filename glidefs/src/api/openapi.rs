@@ -45,7 +45,7 @@ const ROUTES: &[(&str, &str, Schema, Schema, Schema)] = &[
     ("post /api/exports/{name}/prepare", "Prepare for a promote", NONE, of::<PrepareDocument>, EXPORT),
     ("post /api/exports/{name}/warm", "Fill the cache", NONE, of::<WarmUpDocument>, EXPORT),
     ("post /api/exports/{name}/promote", "Take ownership", of::<PromoteQuery>, of::<PromoteDocument>, EXPORT),
-    ("post /api/exports/{name}/detach", "Drain and release", NONE, NONE, EXPORT),
+    ("post /api/exports/{name}/detach", "Drain and release", of::<super::placement::DetachQuery>, NONE, EXPORT),
     ("post /api/exports/{name}/fence", "Release, whichever node has it", NONE, of::<FenceDocument>, EXPORT),
     ("get /api/exports/{name}/root", "Read the root from the store", NONE, NONE, of::<RootDocument>),
     ("get /api/exports/{name}/diff", "List changed ranges", of::<DiffQuery>, NONE, of::<DiffDocument>),

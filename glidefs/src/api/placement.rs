@@ -90,8 +90,25 @@ pub(super) async fn diff(
     send(&api, |reply| PlacementRequest::Diff(name, query, reply)).await
 }
 
-pub(super) async fn detach(State(api): State<Api>, name: Name) -> Answer<ExportDocument> {
-    let Path(name) = name?;
+/// Query parameters for a detach.
+#[derive(Debug, serde::Deserialize, utoipa::ToSchema)]
+pub(super) struct DetachQuery {
+    /// If false, skip building the boot object.
+    boot: Option<bool>,
+}
+
+pub(super) async fn detach(
+    State(api): State<Api>,
+    name: Name,
+    query: Result<Query<DetachQuery>, QueryRejection>,
+) -> Answer<ExportDocument> {
+    let (Path(name), Query(query)) = (name?, query?);
+    if query.boot == Some(false) {
+        return send(&api, |reply| {
+            PlacementRequest::DetachWithoutBoot(name, reply)
+        })
+        .await;
+    }
     send(&api, |reply| PlacementRequest::Detach(name, reply)).await
 }
 
@@ -145,7 +162,9 @@ pub(super) async fn allow_formats(State(api): State<Api>, body: Body) -> Answer<
 }
 
 pub(super) async fn list_journals(State(api): State<Api>) -> Answer<Vec<DurabilityDocument>> {
-    send(&api, PlacementRequest::ListJournals).await
+    let Json(mut journals) = send(&api, PlacementRequest::ListJournals).await?;
+    journals.retain(|it| it.durability == crate::control::DurabilityMode::Ceph);
+    Ok(Json(journals))
 }
 
 async fn send<T>(

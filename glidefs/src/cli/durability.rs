@@ -26,6 +26,9 @@ pub(super) fn run(named: &Named, mode: Option<DurabilityLevel>) -> Result<(), Fa
             "ceph: flushed writes survive the loss of this node ({} in the journal)",
             bytes_text(state.journal_bytes)
         )),
+        (_, Some(error)) => output::line(format!(
+            "store: flushes wait for a publish, because the journal is unavailable: {error}"
+        )),
         _ => output::line(
             "store: flushed writes survive the loss of this node, and each flush waits for the store",
         ),

@@ -71,7 +71,7 @@ pub(super) enum ExportCommand {
     },
     /// Accept the loss of unpublished writes and make a damaged export writable
     ///
-    /// For a group member, this rolls all members back to the last published state. With `ceph` durability, the flushed
+    /// For a group member, this rolls all members back to the last published state. With `store` or `ceph` durability, the flushed
     /// writes are recovered from the journal.
     #[command(after_help = "Example:
   glidefs export accept-loss vm-alice --kept-seq 1041")]
@@ -81,7 +81,7 @@ pub(super) enum ExportCommand {
         /// Sequence number of the last surviving write, from `export get`; later writes are lost
         #[arg(long, value_name = "SEQ")]
         kept_seq: u64,
-        /// Continue if the export's Ceph journal cannot be read, and lose the writes that only it had
+        /// Continue if the export's journal cannot be read, and lose the writes that only it had
         #[arg(long)]
         without_journal: bool,
     },
@@ -122,7 +122,7 @@ pub(super) enum ExportCommand {
         /// Rollback protection: fail if the published sequence number is lower than this
         #[arg(long, value_name = "SEQ")]
         min_seq: Option<u64>,
-        /// Continue if the export's Ceph journal cannot be read, and lose the writes that only it had
+        /// Continue if the export's journal cannot be read, and lose the writes that only it had
         #[arg(long)]
         without_journal: bool,
     },

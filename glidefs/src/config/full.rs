@@ -13,6 +13,8 @@ use super::cloud::CloudSettings;
 use super::{Config, ConfigError, Environment, Source, StoreAccess, TlsSettings};
 use crate::scrub::ScrubSchedule;
 
+use super::journal::JournalSettings;
+
 const ADVERTISED_HOST: &str = "servers.api.advertised_host";
 const DURABILITY: &str = "servers.nbd.durability";
 const INLINE_SMALL_SYNCS: &str = "servers.nbd.inline_small_syncs";
@@ -29,6 +31,7 @@ pub(crate) struct FullConfig {
     pub prepare_on_connect: bool,
     /// The Ceph pool for journals.
     pub journal: Option<RadosConfig>,
+    pub store_journal: JournalSettings,
     /// For volumes without a setting of their own.
     pub durability: DurabilityLevel,
     pub inline_small_syncs: bool,
@@ -60,18 +63,10 @@ impl FullConfig {
     ) -> Result<Self, ConfigError> {
         let mut source = Source::parse(file, text, environment)?;
         let mut base = super::read(&mut source, file, environment);
-        let (conf, user) = (source.path("ceph.conf"), source.string("ceph.user"));
-        let journal = source
-            .string("ceph.pool")
-            .map(|pool| RadosConfig::new(&pool, conf.as_deref(), user.as_deref()));
-        if let Some(base) = base.as_mut().filter(|it| it.storage.url.is_rados()) {
-            base.storage.access = StoreAccess {
-                endpoint: conf,
-                access_key_id: user,
-                ..StoreAccess::default()
-            };
-        }
+        let journal = ceph(&mut source, base.as_mut());
         let durability = durability(&mut source, journal.as_ref());
+        let access = base.as_ref().map(|it| &it.storage.access);
+        let store_journal = JournalSettings::read(&mut source, environment, access);
         let inline_small_syncs = source.boolean(INLINE_SMALL_SYNCS).unwrap_or(true);
         let has_segment_size = source.has("servers.nbd.blocks_per_batch");
         let prepare_on_connect = source.boolean(PREPARE_ON_CONNECT).unwrap_or(false);
@@ -125,10 +120,41 @@ impl FullConfig {
             scrub,
             prepare_on_connect,
             journal,
+            store_journal,
             durability,
             inline_small_syncs,
             has_segment_size,
         })
+    }
+
+    /// These settings with the bucket of `journal.url` as their store.
+    pub(crate) fn for_journal_bucket(&self) -> Option<Self> {
+        let (journal, mut config) = (&self.store_journal, self.clone());
+        config.base.storage.url = journal.url.clone()?;
+        let (access, cloud) = (&mut config.base.storage.access, &mut config.cloud);
+        if self.storage.url.is_rados() {
+            *access = StoreAccess::default();
+        }
+        if let Some(keys) = &journal.keys {
+            let (endpoint, region) = (access.endpoint.take(), access.region.take());
+            *access = StoreAccess {
+                endpoint,
+                region,
+                allow_http: access.allow_http,
+                ..keys.clone()
+            };
+            (cloud.has_keys, config.credentials_file) = (true, None);
+        }
+        access.endpoint = journal.endpoint.clone().or(access.endpoint.take());
+        access.region = journal.region.clone().or(access.region.take());
+        access.allow_http = journal.allow_http.unwrap_or(access.allow_http);
+        if journal.endpoint.is_some() {
+            cloud.has_endpoint = true;
+            cloud.options.leave_service();
+        }
+        cloud.has_region |= journal.region.is_some();
+        cloud.options.may_list_unsorted = true;
+        Some(config)
     }
 
     pub(crate) fn warnings(&self) -> Vec<String> {
@@ -180,6 +206,7 @@ impl FullConfig {
                 self.advertised_host != other.advertised_host,
             ),
             ("ceph", self.journal != other.journal),
+            ("journal", self.store_journal != other.store_journal),
             ("scrub", self.scrub != other.scrub),
             (
                 "store credentials",
@@ -245,6 +272,22 @@ fn advertised_host(source: &mut Source<'_>) -> Option<String> {
     Some(host)
 }
 
+/// Reads `[ceph]`, which also gives a `rados://` store its access. Returns the journal pool.
+fn ceph(source: &mut Source<'_>, base: Option<&mut Config>) -> Option<RadosConfig> {
+    let (conf, user) = (source.path("ceph.conf"), source.string("ceph.user"));
+    let journal = source
+        .string("ceph.pool")
+        .map(|pool| RadosConfig::new(&pool, conf.as_deref(), user.as_deref()));
+    if let Some(base) = base.filter(|it| it.storage.url.is_rados()) {
+        base.storage.access = StoreAccess {
+            endpoint: conf,
+            access_key_id: user,
+            ..StoreAccess::default()
+        };
+    }
+    journal
+}
+
 fn durability(source: &mut Source<'_>, journal: Option<&RadosConfig>) -> DurabilityLevel {
     match source.string(DURABILITY).as_deref() {
         None | Some("local") => {}
@@ -291,6 +334,7 @@ impl From<Config> for FullConfig {
             has_shard_count: false,
             prepare_on_connect: false,
             journal: None,
+            store_journal: JournalSettings::default(),
             durability: DurabilityLevel::Local,
             inline_small_syncs: true,
             has_segment_size: true,

@@ -42,11 +42,13 @@ pub enum PlacementRequest {
     ),
     /// Sets the formats that placed volumes may have, and reports those that this server reads.
     AllowFormats(super::FormatsDocument, Reply<super::FormatsDocument>),
-    /// Lists the open exports that have `ceph` durability.
+    /// Lists the open exports that use a journal. `store` durability shows as `local`.
     ListJournals(Reply<Vec<DurabilityDocument>>),
-    /// A promote that continues if the volume's Ceph journal cannot be read.
+    /// A detach that builds no boot object, for a disk that no guest will boot from.
+    DetachWithoutBoot(String, Reply<ExportDocument>),
+    /// A promote that continues if the volume's journal cannot be read.
     PromoteWithoutJournal(String, PromoteDocument, Reply<ExportDocument>),
-    /// Accepts a loss even if the volume's Ceph journal cannot be read.
+    /// Accepts a loss even if the volume's journal cannot be read.
     AcceptLossWithoutJournal(String, AcceptLossDocument, Reply<ExportDocument>),
     /// Reports what keeps a volume's stored data.
     Space(String, Reply<super::SpaceDocument>),
@@ -74,6 +76,7 @@ impl PlacementRequest {
             | Self::Flatten(name, ..)
             | Self::Heal(name, ..)
             | Self::Detach(name, _)
+            | Self::DetachWithoutBoot(name, _)
             | Self::Space(name, _)
             | Self::Root(name, _)
             | Self::Fence(name, ..)

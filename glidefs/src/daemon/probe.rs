@@ -7,10 +7,11 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use blockcache::{Cache, CacheError, Looked};
+use glidefs_volume::journal::JournalBucket;
 use glidefs_volume::{Bucket, Prefix, VolumeError, versions_hint};
 use tokio::runtime::Handle;
 use world::journal::{Change, JournalStore};
-use world::linux::{LinuxWorld, RadosJournal};
+use world::linux::{LinuxStore, LinuxWorld, RadosJournal};
 use world::{Address, Store as _, World};
 
 use super::shard_thread::{door_text, linux, ring_text};
@@ -58,6 +59,7 @@ struct Plan {
     /// The URL's prefix within the bucket.
     place: String,
     edge: Handle,
+    journal: Option<settings::StoreSettings>,
 }
 
 /// Runs every check independently, so that one failure does not hide another.
@@ -77,6 +79,7 @@ pub(crate) fn probe(config: &FullConfig) -> Vec<Finding> {
         url: config.storage.url.to_string(),
         place: config.storage.url.prefix().to_owned(),
         edge: runtime.handle().clone(),
+        journal: settings::StoreSettings::of_journal(config),
     };
     let body = |world| Box::pin(look(world, plan));
     let mut findings = match world::linux::run(linux(runtime.handle().clone()), body) {
@@ -124,7 +127,17 @@ async fn look(world: LinuxWorld, plan: Plan) -> Vec<Finding> {
     for (key, address) in &plan.doors {
         findings.push(finding("nbd address", door(&world, key, address).await));
     }
+    let journal = plan
+        .journal
+        .as_ref()
+        .map(|it| it.open_journal(plan.edge.clone()));
     findings.push(finding("object store", store(&world, plan).await));
+    if let Some(store) = journal {
+        findings.push(finding(
+            "journal bucket",
+            journal_bucket(&world, store).await,
+        ));
+    }
     findings
 }
 
@@ -177,6 +190,21 @@ async fn store(world: &LinuxWorld, plan: Plan) -> Result<String, Wrong> {
         text += &format!("; the bucket is versioned: {}", versions_hint(&plan.place));
     }
     Ok(text)
+}
+
+async fn journal_bucket(
+    world: &LinuxWorld,
+    store: Result<LinuxStore, String>,
+) -> Result<String, Wrong> {
+    let store = store.map_err(|error| Wrong::new(&error, Why::Lasts))?;
+    let latency = Box::pin(JournalBucket::new(world.clone(), store).probe()).await;
+    let milliseconds = latency
+        .map_err(|error| Wrong::new(&error, Why::Other))?
+        .as_secs_f64()
+        * 1000.0;
+    Ok(format!(
+        "create-only writes work, and one of 4 KiB takes {milliseconds:.1} ms"
+    ))
 }
 
 async fn journal(pool: &RadosJournal) -> Result<String, world::StoreError> {

@@ -46,7 +46,7 @@ pub(super) fn doors(config: &FullConfig) -> Vec<(&'static str, Address)> {
 }
 
 /// Everything needed to open the store.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct StoreSettings(StoreConfig, StoreOptions);
 
 impl StoreSettings {
@@ -57,6 +57,16 @@ impl StoreSettings {
     pub(super) fn open(&self, edge: tokio::runtime::Handle) -> Result<LinuxStore, String> {
         LinuxStore::open_with(&self.0, &self.1, edge)
             .map_err(|error| format!("`storage.url`: {error}"))
+    }
+
+    /// The bucket of `journal.url`, if that is set.
+    pub(super) fn of_journal(config: &FullConfig) -> Option<Self> {
+        config.for_journal_bucket().as_ref().map(Self::new)
+    }
+
+    pub(super) fn open_journal(&self, edge: tokio::runtime::Handle) -> Result<LinuxStore, String> {
+        LinuxStore::open_with(&self.0, &self.1, edge)
+            .map_err(|error| format!("`journal.url`: {error}"))
     }
 }
 
@@ -93,6 +103,8 @@ pub(super) fn journal(config: &FullConfig, edge: &tokio::runtime::Handle) -> Opt
 #[derive(Clone, Debug)]
 pub(super) struct Publishing {
     journal: Option<RadosJournal>,
+    pub(super) journal_bucket: Option<StoreSettings>,
+    avoids_objects: bool,
     durability: DurabilityLevel,
     pub(super) sync: SyncOptions,
 }
@@ -101,6 +113,8 @@ impl Publishing {
     pub(super) fn new(config: &FullConfig, edge: &tokio::runtime::Handle) -> Self {
         Self {
             journal: journal(config, edge),
+            journal_bucket: StoreSettings::of_journal(config),
+            avoids_objects: config.store_journal.is_disabled,
             durability: config.durability,
             sync: SyncOptions {
                 inlines: config.inline_small_syncs,
@@ -117,6 +131,7 @@ impl Publishing {
         if self.durability == DurabilityLevel::Ceph {
             config.default = DurabilityMode::Ceph;
         }
+        config.avoids_objects = self.avoids_objects;
         config.defaults_to_store = self.durability == DurabilityLevel::Store;
         config
     }

@@ -430,13 +430,19 @@ async fn open_shard(
     config: ShardConfig,
     publishing: settings::Publishing,
 ) -> Result<Rc<Shard<LinuxWorld>>, Failure> {
+    let journal_store = publishing
+        .journal_bucket
+        .as_ref()
+        .map(|it| it.open_journal(edge.clone()));
+    let journal_store = journal_store.transpose().map_err(Failure::refused)?;
     let store = store.open(edge).map_err(Failure::refused)?;
     let (journal, directory) = (publishing.journal_config(), config.cache.dir.clone());
-    let shard = Box::pin(Shard::open_with_journal(
+    let shard = Box::pin(Shard::open_with_journal_bucket(
         world.clone(),
         store,
         config,
         journal,
+        journal_store,
     ))
     .await;
     shard

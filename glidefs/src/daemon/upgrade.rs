@@ -31,7 +31,7 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(60);
 const ANSWER_GRACE: Duration = Duration::from_millis(50);
 /// Prefixes of the settings that an upgrade may change: with these, the next process still finds the same cache, store
 /// and listeners. A mistake in any other setting would show only after the old process is gone.
-const MAY_CHANGE: [&str; 3] = ["servers.nbd.", "log.", "ceph"];
+const MAY_CHANGE: [&str; 4] = ["servers.nbd.", "log.", "ceph", "journal"];
 const MAY_NOT: [&str; 2] = ["servers.nbd.address", "servers.nbd.unix_socket"];
 /// Prefixes of the credentials, which an upgrade may change if the new binary reaches the store with them.
 const CREDENTIALS: [&str; 7] = [

@@ -81,6 +81,8 @@ pub struct ShardContext<W: World> {
     /// One closed volume at a time is copied into the fill cache.
     pub(crate) retaining: Semaphore,
     pub(crate) journal: super::journal::JournalConfig,
+    /// `journal.url`, if it is set.
+    pub(crate) journal_bucket: Option<glidefs_volume::journal::JournalBucket<W>>,
     /// Limits concurrent journal replays.
     pub(crate) replaying: Semaphore,
     pub(crate) residency: super::prefetch::residency::Residency,
@@ -100,6 +102,18 @@ impl<W: World> ShardContext<W> {
         {
             volume.keep_map_offline();
         }
+    }
+
+    /// The other nodes of an orchestrator must be able to take these exports over without a drain (rule 31).
+    pub(crate) fn may_use_format<'a>(
+        &self,
+        format: u16,
+        mut exports: impl Iterator<Item = &'a super::Export<W>>,
+    ) -> bool {
+        let is_placed = |it: &super::Export<W>| {
+            it.orders.generation().is_some() || it.root().is_some_and(|root| root.generation > 0)
+        };
+        self.placed_root_format.get() >= format || !exports.any(is_placed)
     }
 
     /// If the message should be logged now, returns how many repeats were suppressed.

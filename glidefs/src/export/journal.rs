@@ -1,4 +1,4 @@
-//! Replicated durability: a flush returns once its writes are in a RADOS journal or published (rule 32).
+//! With `ceph` durability, a flush returns once its writes are in a RADOS journal or published (rule 32).
 //!
 //! ```text
 //! claim the objects -> publish a root that names the session -> clear the objects -> append, trim
@@ -10,7 +10,7 @@
 //! session are never needed, and it proves that this node still owned the volume after its claim. A group has one journal,
 //! which keeps the write order across its members.
 //!
-//! `store` durability is the same without a session: every flush waits for a publish (rule 52).
+//! `store` durability has the same rules for a journal of objects in a bucket (rule 52).
 //!
 //! This file has the state shared by clients, the sync task and the [`writer`] task. [`takeover`] fences and replays.
 
@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use blockcache::{Id, Seq};
 use glidefs_volume::Volume;
-use glidefs_volume::journal::{Content, DurabilitySetting, Entry};
+use glidefs_volume::journal::{Content, DurabilitySetting, Entry, StoreJournal, StoreSession};
 use world::World;
 use world::journal::JournalStore;
 use world::race::{First, race};
@@ -34,7 +34,7 @@ use super::Export;
 use super::context::ShardContext;
 use crate::control::{DurabilityLevel, DurabilityStatus};
 pub(crate) use takeover::check_journal;
-pub(super) use takeover::{check_access, recover};
+pub(super) use takeover::{check_access, recover, store_session};
 
 /// Each replay holds one journal in memory. Further takeovers wait.
 pub(crate) const REPLAYS_MAX: usize = 2;
@@ -44,7 +44,7 @@ const OBJECTS: usize = 8;
 const QUEUED_BYTES_MAX: usize = 8 << 20;
 /// This much is sent without waiting for a flush.
 const SEND_BYTES_MIN: usize = 1 << 20;
-/// A request that has waited this long for Ceph also requests a publish.
+/// A request that has waited this long for the journal also requests a publish.
 const FALLBACK_AFTER: Duration = Duration::from_secs(1);
 /// Starts each root nonce of a volume with `ceph` or `store` durability. The log stores nonces, so a restart during a store outage knows that a
 /// local flush is not enough.
@@ -59,6 +59,8 @@ pub struct JournalConfig {
     pub default: crate::control::DurabilityMode,
     /// Such volumes get `store` durability instead.
     pub defaults_to_store: bool,
+    /// With `store` durability, every flush waits for a publish, so that releases before 0.5.0 can take over.
+    pub avoids_objects: bool,
     /// Planted bug for the simulation to find, breaking rule 32: a takeover replays without fencing.
     #[cfg(feature = "planted")]
     pub skips_fence: bool,
@@ -96,6 +98,10 @@ pub(crate) struct Journal<W: World> {
     members: Vec<Member<W>>,
     /// Unknown until the root has been read.
     mode: Cell<Option<DurabilityLevel>>,
+    /// For members without a setting.
+    default_level: DurabilityLevel,
+    /// A request has chosen the mode. Otherwise a member with a lower level keeps that in its root, for when it leaves the group.
+    is_mode_of_all: Cell<bool>,
     /// The durability to publish with the first cut that reaches each member's `base`.
     next: Cell<Option<Option<DurabilitySetting>>>,
     /// The root's durability was written by this journal, not by an earlier process or owner.
@@ -103,6 +109,8 @@ pub(crate) struct Journal<W: World> {
     /// Entries not sent yet. `None` outside a session.
     queue: RefCell<Option<VecDeque<Entry>>>,
     queued_bytes: Cell<usize>,
+    /// Set during a session in an object store.
+    objects: RefCell<Option<writer::Progress>>,
     is_flush_waiting: Cell<bool>,
     is_closed: Cell<bool>,
     state: RefCell<DurabilityStatus>,
@@ -175,6 +183,9 @@ impl<W: World> Journal<W> {
         let journal = Rc::new(Self {
             members: members.collect(),
             mode: Cell::new(None),
+            default_level: context.journal.default_level(),
+            is_mode_of_all: Cell::new(false),
+            objects: RefCell::new(None),
             next: Cell::new(None),
             owns_root: Cell::new(false),
             queue: RefCell::new(None),
@@ -192,7 +203,19 @@ impl<W: World> Journal<W> {
         journal
     }
 
-    pub(crate) fn set_mode(&self, mode: DurabilityLevel) {
+    pub(crate) fn set_mode_of_all(&self, mode: DurabilityLevel) {
+        self.is_mode_of_all.set(true);
+        self.set_mode(mode);
+        // The mode may be the same, and only the roots of some members lack it.
+        let lead = self.members[0].export.upgrade();
+        if let Some(lead) =
+            lead.filter(|_| self.next.get().is_some_and(|next| !self.roots_have(next)))
+        {
+            lead.orders.carry();
+        }
+    }
+
+    fn set_mode(&self, mode: DurabilityLevel) {
         self.mode.set(Some(mode));
         self.work.notify_one();
         self.progress.notify_waiters();
@@ -212,7 +235,37 @@ impl<W: World> Journal<W> {
     }
 
     pub(crate) fn waits_for_store(&self) -> bool {
-        self.mode() == DurabilityLevel::Store
+        self.mode() == DurabilityLevel::Store && !self.state.borrow().journaling
+    }
+
+    /// Makes the publish that covers the writes so far end a session in an object store.
+    pub(super) fn stop_store_session(&self) {
+        // Only a later flush may start the next one.
+        if self.mode() == DurabilityLevel::Store {
+            self.is_flush_waiting.set(false);
+        }
+        if self.objects.borrow().is_some() {
+            self.stop_appending();
+            self.stage(Some(DurabilitySetting::Store));
+            self.work.notify_one();
+        }
+    }
+
+    /// Flushes then wait for publishes.
+    fn stop_appending(&self) {
+        self.queue.take();
+        self.objects.take();
+        self.queued_bytes.set(0);
+        self.state.borrow_mut().journaling = false;
+        self.progress.notify_waiters();
+    }
+
+    /// The first publish that covers the writes so far records this durability.
+    fn stage(&self, durability: Option<DurabilitySetting>) {
+        self.next.set(Some(durability));
+        self.members
+            .iter()
+            .for_each(|it| it.base.set(it.last.get()));
     }
 
     /// Whether the root has this mode, and no change to another one is pending.
@@ -248,6 +301,14 @@ impl<W: World> Journal<W> {
             self.queued_bytes
                 .update(|bytes| bytes + entry.encoded_len());
             queue.push_back(entry);
+            let last = self.members.iter().map(|it| it.last.get());
+            if let Some(objects) = &mut *self.objects.borrow_mut()
+                && objects.overflows(self.queued_bytes.get(), last)
+            {
+                queue.clear();
+                self.queued_bytes.set(0);
+                self.work.notify_one();
+            }
             if self.queued_bytes.get() >= SEND_BYTES_MIN {
                 self.work.notify_one();
             }
@@ -278,10 +339,13 @@ impl<W: World> Journal<W> {
         };
         if !is_safe() {
             self.is_flush_waiting.set(true);
+            if let Some(objects) = &mut *self.objects.borrow_mut() {
+                objects.note_flush();
+            }
             self.work.notify_one();
             let fell_back = self.wait(export, &is_safe).await;
             self.state.borrow_mut().fallback_flushes +=
-                u64::from(fell_back && self.mode() == DurabilityLevel::Ceph);
+                u64::from(fell_back && self.mode() != DurabilityLevel::Local);
         }
         is_safe()
     }
@@ -337,17 +401,36 @@ impl<W: World> Journal<W> {
     }
 
     fn roots_have(&self, durability: Option<DurabilitySetting>) -> bool {
-        self.volumes()
-            .is_some_and(|all| all.iter().all(|it| it.durability_setting() == durability))
+        self.volumes().is_some_and(|all| {
+            all.iter().all(|it| {
+                with_first_batch(it.durability_setting(), 0) == self.setting_of(it, durability)
+            })
+        })
+    }
+
+    /// What a member's root records when the journal has this durability.
+    fn setting_of(
+        &self,
+        volume: &Volume<W>,
+        durability: Option<DurabilitySetting>,
+    ) -> Option<DurabilitySetting> {
+        let own = volume.durability_setting();
+        let level =
+            |setting: Option<DurabilitySetting>| setting.map_or(self.default_level, level_of);
+        if self.is_mode_of_all.get() || level(own) == level(durability) {
+            durability
+        } else {
+            own.map(DurabilitySetting::without_session)
+        }
     }
 
     /// Whether the root may name an earlier process's session. After a power loss, that session can hold unflushed writes
     /// which the log lost and whose sequence numbers are being reused.
     pub(crate) fn has_inherited_session(&self) -> bool {
         !self.owns_root.get()
-            && self
-                .volumes()
-                .is_none_or(|all| takeover::session(&all).is_some())
+            && self.volumes().is_none_or(|all| {
+                takeover::session(&all).is_some() || store_session(&all).is_some()
+            })
     }
 
     /// Chooses the durability for a publish of these cuts. A session ends only with a cut that has all of its writes.
@@ -361,15 +444,30 @@ impl<W: World> Journal<W> {
                 .iter()
                 .all(|it| cuts.iter().any(|(id, cut)| *id == it.id && *cut >= seq(it)))
         };
-        let durability = match self.next.get() {
-            Some(next) if fits_nonce(next) && reaches(|it| it.base.get()) => next,
-            _ if self.has_inherited_session() && reaches(|it| it.inherited) => {
-                Some(DurabilitySetting::Ceph(None))
-            }
-            _ => return,
+        let cut_of = |member: &Member<W>| {
+            cuts.iter()
+                .find(|(id, _)| *id == member.id)
+                .map_or(Seq(0), |(_, cut)| *cut)
         };
+        let ordered = Vec::from_iter(self.members.iter().map(cut_of));
+        let first = self
+            .objects
+            .borrow()
+            .as_ref()
+            .map_or(0, |it| it.first_after(&ordered));
+        let is_inherited = self.has_inherited_session();
         for volume in self.volumes().into_iter().flatten() {
-            volume.stage_durability_setting(durability);
+            let own = volume.durability_setting();
+            volume.stage_durability_setting(match self.next.get() {
+                Some(next) if fits_nonce(next) && reaches(|it| it.base.get()) => {
+                    with_first_batch(self.setting_of(&volume, next), first)
+                }
+                _ if is_inherited && reaches(|it| it.inherited) => {
+                    own.map(DurabilitySetting::without_session)
+                }
+                // A failed attempt may have staged a change that needs its own, later cut.
+                _ => own,
+            });
         }
     }
 
@@ -389,6 +487,31 @@ fn level_of(setting: DurabilitySetting) -> DurabilityLevel {
         DurabilitySetting::Ceph(_) => DurabilityLevel::Ceph,
         _ => DurabilityLevel::Store,
     }
+}
+
+fn with_first_batch(
+    mut setting: Option<DurabilitySetting>,
+    first: u32,
+) -> Option<DurabilitySetting> {
+    if let Some(DurabilitySetting::StoreJournal(session)) = &mut setting {
+        session.first = first;
+    }
+    setting
+}
+
+/// `lead` is the volume, or the member with the lowest ID.
+fn store_journal<W: World>(
+    context: &ShardContext<W>,
+    lead: &Volume<W>,
+    session: StoreSession,
+) -> Result<StoreJournal<W>, String> {
+    let bucket = if session.is_separate {
+        let missing = "it is in another bucket, and this node has no `journal.url`";
+        context.journal_bucket.clone().ok_or(missing)?
+    } else {
+        lead.journal_bucket()
+    };
+    Ok(bucket.journal(lead.root().volume, session))
 }
 
 /// A fresh nonce for a root change.

@@ -1,4 +1,4 @@
-//! Metrics of exports with `ceph` durability.
+//! Metrics of exports that use a journal.
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -12,19 +12,19 @@ use crate::control::DurabilityDocument;
 const GAUGES: [Row<DurabilityDocument, u64>; 2] = [
     (
         "glidefs_export_journal_up",
-        "1 if flushes go to the Ceph journal, 0 if they wait for a publish",
+        "1 if flushes go to the journal, 0 if they wait for a publish",
         |it| it.journaling.into(),
     ),
     (
         "glidefs_export_journal_bytes",
-        "Bytes in the Ceph journal",
+        "Bytes in the journal",
         |it| it.journal_bytes,
     ),
 ];
 const COUNTERS: [Row<DurabilityDocument, u64>; 2] = [
     (
         "glidefs_export_journal_batches",
-        "Batches written to the Ceph journal",
+        "Batches written to the journal",
         |it| it.batches,
     ),
     (

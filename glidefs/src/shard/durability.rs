@@ -17,7 +17,12 @@ pub(super) fn list<W: World>(registry: &Registry<W>) -> Vec<crate::control::Dura
         .filter(|it| it.role() == Role::ReadWrite)
         .map(|it| document(it));
     documents
-        .filter(|it| it.durability == DurabilityLevel::Ceph)
+        .filter(|it| match it.durability {
+            DurabilityLevel::Ceph => true,
+            // It starts with the first flush.
+            DurabilityLevel::Store => it.journaling || it.error.is_some(),
+            _ => false,
+        })
         .map(Into::into)
         .collect()
 }
@@ -68,7 +73,7 @@ async fn set<W: World>(
     }
     let failures = export.orders.failures();
     let journal = Journal::start(registry.context(), &export.together());
-    journal.set_mode(mode);
+    journal.set_mode_of_all(mode);
     wait_for(&export, failures, || journal.is_recorded(mode)).await?;
     Ok(document(&export))
 }

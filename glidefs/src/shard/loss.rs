@@ -18,7 +18,7 @@ use crate::export::registry::{Registry, check_name};
 
 /// Accepts the loss of a damaged volume's writes after `kept_seq`, and opens it with the earlier ones (rule 8). Fails
 /// if the remaining writes do not end at the `kept_seq` that the operator saw. In a group, all members roll back to the
-/// last published cut (rule 30). A Ceph journal has every flushed write, so it replaces the log.
+/// last published cut (rule 30). A journal has every flushed write, so it replaces the log.
 pub(super) async fn accept_loss<W: World>(
     registry: &Registry<W>,
     name: &str,

@@ -71,7 +71,7 @@ pub(super) async fn perform<W: World>(
         }
         PlacementRequest::AllowFormats(mut formats, reply) => {
             registry.context().placed_root_format.set(formats.root);
-            formats.root = glidefs_volume::FORMAT_INLINE;
+            formats.root = glidefs_volume::journal::FORMAT_JOURNAL;
             responder.send(reply, Ok(formats));
         }
         PlacementRequest::AdmitGuest(name, guest, reply) => {
@@ -108,6 +108,10 @@ pub(super) async fn perform<W: World>(
         ),
         PlacementRequest::Member(name, request) => {
             Box::pin(super::members::perform(registry, &name, request, responder)).await;
+        }
+        PlacementRequest::DetachWithoutBoot(name, reply) => {
+            registry.get(&name).inspect(|it| it.working_set.forget());
+            responder.send(reply, detach(registry, &name).await);
         }
         PlacementRequest::Detach(name, reply) => {
             responder.send(reply, detach(registry, &name).await);

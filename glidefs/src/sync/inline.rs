@@ -18,13 +18,8 @@ const STORE_LIMIT_MIN: Duration = Duration::from_secs(1);
 
 impl<W: World> Syncer<W> {
     pub(super) fn may_inline(&self) -> bool {
-        // The other nodes of an orchestrator must be able to take over without a drain.
-        let is_placed = |it: &Member<W>| {
-            it.export.orders.generation().is_some()
-                || it.export.root().is_some_and(|root| root.generation > 0)
-        };
-        let is_readable = self.context.placed_root_format.get() >= FORMAT_INLINE
-            || !self.members.iter().any(is_placed);
+        let exports = self.members.iter().map(|it| &*it.export);
+        let is_readable = self.context.may_use_format(FORMAT_INLINE, exports);
         let saves_requests = self.context.sync_options.get().inlines && self.affords_inline.get();
         let is_wanted = self.flushes_wait_for_store() || saves_requests && is_readable;
         is_wanted && !self.members.iter().any(|it| it.export.orders.is_draining())

@@ -87,6 +87,7 @@ async fn context(world: &SimWorld) -> Rc<ShardContext<SimWorld>> {
         readers: crate::export::read::read_only::Readers::new(),
         urgency: Default::default(),
         sync_options: Default::default(),
+        journal_bucket: None,
         placed_root_format: Default::default(),
         journal: Default::default(),
         replaying: Semaphore::new(1),

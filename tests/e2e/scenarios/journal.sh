@@ -67,7 +67,7 @@ check_takeover() {
     step 'another server replays the journal, and a detach removes it'
     take_over 2 db
     nbd 2 db 'assert h.pread(64 * 4096, 0) == page + bytes(512) + page[:512] + bytes(3072) + page * 62'
-    grep 'replayed the Ceph journal' g2/glidefs.log
+    grep 'replayed the journal' g2/glidefs.log
     glidefs_on 2 export detach db
     eventually prints '' rados -p journal ls
     start_glidefs 1 "$STORE" "$JOURNALED"

@@ -62,8 +62,8 @@ check_replicated() {
         fail_over "$round" "$osd"
         ((lost == 0)) || fail "$lost acknowledged commits were lost"
     done
-    step "$(cat n?/glidefs.log | grep -c 'replayed the Ceph journal') takeovers replayed the journal"
-    grep -q 'replayed the Ceph journal' n?/glidefs.log
+    step "$(cat n?/glidefs.log | grep -c 'replayed the journal') takeovers replayed the journal"
+    grep -q 'replayed the journal' n?/glidefs.log
     delete_database
 }
 

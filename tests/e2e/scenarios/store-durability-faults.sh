@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `store` durability and inline data, under faults that users of similar tools have reported. $STEPS selects checks.
-# Each check has its own servers and its own prefix in the bucket.
+# Each check has its own servers and its own prefix in the bucket. With the argument `inline`, there is no journal.
 # shellcheck source=tests/e2e/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
 # shellcheck source=tests/e2e/scenarios/ceph.sh
@@ -8,6 +8,7 @@
 PATIENCE=60
 # With this delay, only a flush can save a write.
 SETTINGS='sync_delay_ms = 600000'
+MODE=${1:-journal}
 # Page N holds page(N), unless a check says otherwise. A commit of 128 pages is too large for the root.
 PRELUDE='
 import os, random, time
@@ -21,7 +22,9 @@ def expect(end): assert h.pread(end * 4096, 0) == pages(0, end), f"the first {en
 nbd() { timeout "$PATIENCE" /usr/bin/python3 -u -m nbd -u "nbd+unix:///$2?socket=$WORK/g$1/socket" -c "$PRELUDE" -c "$3"; }
 
 # serve N: starts a server on the current prefix.
-serve() { start_glidefs "$1" "$BUCKET/$PREFIX" "$SETTINGS"; }
+serve() { start_glidefs "$1" "$BUCKET/$PREFIX" "$SETTINGS
+[journal]
+enabled = $([[ $MODE == journal ]] && echo true || echo false)"; }
 
 # destroy N: kills the server like a power cut, and removes its cache.
 destroy() {
@@ -54,7 +57,14 @@ fail_over() {
     take_over "$1" "$2"
 }
 
-is_inline() { (($(od -An -tu1 -j8 -N1 "$PREFIX/nbd/$1/root") == 4 && $(stat -c %s "$PREFIX/nbd/$1/root") > 4096)); }
+root_format() { od -An -tu1 -j8 -N1 "$PREFIX/nbd/$1/root" | tr -d ' '; }
+is_inline() { (($(root_format "$1") == 4 && $(stat -c %s "$PREFIX/nbd/$1/root") > 4096)); }
+
+# lacks_segments EXPORT: some flushed writes are only in the root or the journal.
+lacks_segments() { if [[ $MODE == inline ]]; then is_inline "$1"; else eventually prints 5 root_format "$1"; fi; }
+
+# publish EXPORT: readers on other servers do not see the journal, so they wait for a sync.
+publish() { eventually json_matches '.dirty_bytes == 0' glidefs_on 1 export get "$1" --json; }
 
 # puts_at_most COUNT COMMAND...
 puts_at_most() {
@@ -137,7 +147,7 @@ else:
     raise AssertionError("the old owner acknowledged a flush")' &
     client=$!
     eventually test -e stale-ready
-    is_inline db
+    lacks_segments db
     take_over 2 db
     nbd 2 db 'commit(40, 168); commit(168, 169)'
     glidefs_on 2 gc run db
@@ -151,10 +161,11 @@ else:
 check_request_cost() {
     begin
     nbd 1 db 'commit(0, 1)'
+    lacks_segments db
     puts_at_most 0 nbd 1 db 'for _ in range(100): h.flush(); time.sleep(0.01)'
     puts_at_most 15 nbd 1 db 'for _ in range(12): commit(0, 1)'
     json_matches '. < 16384' stat -c %s "$PREFIX/nbd/db/root"
-    puts_at_most 4 nbd 1 db '
+    puts_at_most "$([[ $MODE == inline ]] && echo 4 || echo 10)" nbd 1 db '
 buffers = [nbd.Buffer.from_bytearray(bytearray(page(number))) for number in range(16)]
 cookies = [h.aio_pwrite(it, number * 4096, flags=nbd.CMD_FLAG_FUA) for number, it in enumerate(buffers)]
 for _ in range(1000):
@@ -192,7 +203,7 @@ commit(128, 132)
 h.trim(4 * 4096, 126 * 4096); h.flush()
 h.zero(512, 4096 + 512, nbd.CMD_FLAG_FUA)
 commit(127, 128)'
-    is_inline db
+    lacks_segments db
     glidefs_on 1 gc run db
     nbd 1 db 'h.zero(4096, 131 * 4096); h.flush()'
     fail_over 1 db
@@ -210,7 +221,7 @@ check_restore_after_resize() {
     glidefs_on 1 snapshot take db small
     glidefs_on 1 export grow db 2
     nbd 1 db 'h.pwrite(page(9), 0); h.pwrite(page(8), 1 << 30); h.flush()'
-    is_inline db
+    lacks_segments db
     glidefs_on 1 snapshot restore db small --before grown
     nbd 1 db '
 expect(4)
@@ -223,13 +234,16 @@ h.pwrite(page(7), (2 << 30) - 4096); h.flush()'
 
 # A fork of a fork keeps inherited inline data and durability after both ancestors are purged.
 check_fork_chain() {
+    local SETTINGS=$SETTINGS
+    [[ $MODE == inline ]] || SETTINGS='sync_delay_ms = 500'
     begin
     serve 2
     nbd 1 db 'commit(0, 128); commit(128, 130)'
+    publish db
     # The owner would drain first, which moves the inline data to a segment.
     glidefs_on 2 fork db child
     glidefs_on 2 fork child grandchild
-    is_inline grandchild
+    [[ $MODE == journal ]] || is_inline grandchild
     glidefs_on 1 export delete db --purge
     glidefs_on 2 export delete child --purge
     nbd 2 grandchild 'expect(130); commit(130, 131)'
@@ -240,12 +254,16 @@ check_fork_chain() {
 
 # An incremental backup has the inline data from both sides of a key renewal, and flushes to the restored copy are durable.
 check_restored_backup() {
+    local SETTINGS=$SETTINGS
+    [[ $MODE == inline ]] || SETTINGS='sync_delay_ms = 500'
     begin
     nbd 1 db 'commit(0, 2)'
+    publish db
     glidefs backup -c g1/glidefs.toml "$BUCKET/backup-copy"
     glidefs key renew-data db -c g1/glidefs.toml
     nbd 1 db 'commit(2, 4)'
-    is_inline db
+    publish db
+    lacks_segments db
     glidefs backup -c g1/glidefs.toml "$BUCKET/backup-copy"
     PREFIX=backup-copy
     fail_over 1 db
@@ -268,7 +286,7 @@ check_throttled_handover() {
     glidefs_on 2 export promote db
     nbd 2 db 'expect(5); commit(5, 6)'
     s3_set one_write_per_second=0
-    json_matches ".throttled > $before" s3_counts
+    [[ $MODE == journal ]] || json_matches ".throttled > $before" s3_counts
     fail_over 2 db
     nbd 2 db 'expect(6)'
 }

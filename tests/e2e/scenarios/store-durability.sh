@@ -22,36 +22,92 @@ destroy() {
     rm -r "g$1/cache"
 }
 
-# take_over N EXPORT
-take_over() { glidefs_on "$1" export promote "$2" --force --expected-epoch "$(glidefs_on "$1" export get "$2" --json | jq .epoch)"; }
+# take_over N EXPORT [OPTION...]
+take_over() { glidefs_on "$1" export promote "${@:2}" --force --expected-epoch "$(glidefs_on "$1" export get "$2" --json | jq .epoch)"; }
 
 has_lines() { (($(wc -l <"$1") >= $2)); }
 root_format() { od -An -tu1 -j8 -N1 "volumes/nbd/$1/root" | tr -d ' '; }
 
-# Record N is page N. Every 40th comes with a write that is too large for the root.
-check_kills() {
-    local round client puts last=0
+# kill_rounds EXPORT COMMAND...: destroys the server under a client, after the command. Record N is page N. Every 40th comes with a
+# write that is too large for the journal.
+kill_rounds() {
+    local round client last=0
     start_glidefs 1 "$BUCKET/volumes" "$SETTINGS"
-    glidefs_on 1 export create db 1
-    nbd 1 db 'h.pwrite(page(0), 0); h.flush()'
-    glidefs_on 1 export durability db store
+    glidefs_on 1 export create "$1" 1
+    nbd 1 "$1" 'h.pwrite(page(0), 0); h.flush()'
+    glidefs_on 1 export durability "$1" store
     for ((round = 0; round < ${ROUNDS:-3}; round++)); do
         : >acknowledged
-        nbd 1 db "
-for number in range($last + 1, $last + 5000):
+        nbd 1 "$1" "
+for number in range($last + 1, $last + 30000):
     h.pwrite(page(number), number * 4096)
-    if number % 40 == 0: h.pwrite(page(number) * 256, 512 << 20)
+    if number % 40 == 0: h.pwrite(page(number) * (256 if number % 400 else 1280), 512 << 20)
     h.flush()
     print(number)" >acknowledged 2>client.log &
         client=$!
-        eventually has_lines acknowledged $((20 + RANDOM % 30))
+        await_records $((20 + RANDOM % 30))
+        "${@:2}"
         destroy 1
         exits 1 wait "$client"
         last=$(tail -n 1 acknowledged)
         start_glidefs 1 "$BUCKET/volumes" "$SETTINGS"
-        take_over 1 db
-        nbd 1 db "assert h.pread(($last + 1) * 4096, 0) == b''.join(map(page, range($last + 1)))"
+        take_over 1 "$1"
+        nbd 1 "$1" "assert all(h.pread(4096, number * 4096) == page(number) for number in range($last + 1))"
     done
+    grep -q "replayed the journal.*$1" g1/glidefs.log
+}
+
+await_records() { eventually has_lines acknowledged $(($(wc -l <acknowledged) + $1)); }
+
+# interrupt ENDPOINT EXPORT: the bucket fails until the server notices, and returns.
+interrupt() {
+    local errors
+    errors=$(grep -c 'cannot write the journal' g1/glidefs.log || true)
+    S3_ENDPOINT=$1 s3_set outage=1
+    eventually json_matches ". > $errors" grep -c 'cannot write the journal' g1/glidefs.log
+    # The volume's own bucket takes the flushes meanwhile.
+    [[ $1 == "$S3_ENDPOINT" ]] || await_records 3
+    S3_ENDPOINT=$1 s3_set outage=0
+    eventually is_journaling 1 "$2"
+    await_records 5
+}
+
+check_outage() {
+    ROUNDS=1 kill_rounds interrupted interrupt "$S3_ENDPOINT" interrupted
+    destroy 1
+}
+
+check_second_bucket() {
+    local fast=http://192.0.2.254:9001 plain=$SETTINGS
+    local SETTINGS="$plain
+[journal]
+url = '$BUCKET/fast'
+endpoint = '$fast'"
+    mkdir fast
+    (s3server fast 9001 --bind 192.0.2.254 --profile instant --set delay_ms=5 >/dev/null 2>fast.log &)
+    write_glidefs_conf 1 "$BUCKET/volumes" "$SETTINGS"
+    eventually curl -fsS "$fast/test-control/faults"
+    glidefs check -c g1/glidefs.toml | grep 'journal bucket.* ms'
+    S3_ENDPOINT=$fast s3_set careless=1
+    refuses If-None-Match glidefs check -c g1/glidefs.toml
+    S3_ENDPOINT=$fast s3_set careless=0
+    ROUNDS=${ROUNDS:-2} kill_rounds ledger interrupt "$fast" ledger
+
+    step 'a node without the bucket takes over only on request'
+    nbd 1 ledger 'h.pwrite(page(1), 0); h.flush()'
+    eventually is_journaling 1 ledger
+    start_glidefs 2 "$BUCKET/volumes" "$plain"
+    refuses journal.url take_over 2 ledger
+    nbd 1 ledger 'h.pwrite(page(2), 0); h.flush()'
+    destroy 1
+    take_over 2 ledger --without-journal
+    nbd 2 ledger 'assert h.pread(4096, 0) == page(1)'
+    destroy 2
+}
+
+check_kills() {
+    local puts
+    kill_rounds db true
 
     step 'a fork inherits it'
     glidefs_on 1 fork db copy
@@ -63,11 +119,15 @@ for number in range($last + 1, $last + 5000):
 
     step 'a small flush is one request'
     nbd 1 copy 'h.pwrite(page(8), 0); h.flush()'
+    eventually is_journaling 1 copy
     puts=$(s3_counts | jq .put)
     nbd 1 copy 'for number in range(5): h.pwrite(page(number), 0); h.flush()'
-    json_matches ".put == $puts + 5" s3_counts
+    # One request in 100 is slow enough to be repeated.
+    json_matches ".put - $puts | . == 5 or . == 6" s3_counts
 
-    step 'with local durability, a drain leaves the released format'
+    step 'a drain leaves a released format'
+    prints 5 root_format copy
+    glidefs_on 1 export drain copy
     prints 4 root_format copy
     glidefs_on 1 export durability copy local
     glidefs_on 1 export drain copy

@@ -18,8 +18,11 @@ use glidefs_nbd::device::{BlockDevice, Exports, Fua};
 use glidefs_volume::{BucketConfig, Compression, KeyringCost};
 use test_sim::ceph::{Health, SimCeph};
 use world::race::{First, race};
-use world::sim::{Crash, HostId, Sim, SimConfig, SimWorld};
+use world::sim::{Crash, HostId, Odds, Sim, SimConfig, SimWorld, StoreFaults};
 use world::{Peer, World};
+
+#[path = "journal/objects.rs"]
+mod objects;
 
 const SECTORS: usize = 128;
 const MINUTE: Duration = Duration::from_secs(60);
@@ -34,7 +37,12 @@ struct Node {
 }
 
 impl Node {
+    /// Half of the seeds use `journal.url`.
     async fn start(sim: &Sim, name: &str, journal: &JournalConfig) -> Self {
+        Box::pin(Self::start_with(sim, name, journal, sim.seed() % 4 >= 2)).await
+    }
+
+    async fn start_with(sim: &Sim, name: &str, journal: &JournalConfig, has_url: bool) -> Self {
         let bucket = BucketConfig {
             password: Some("secret".to_owned()),
             cost: KeyringCost::LEAST,
@@ -46,11 +54,12 @@ impl Node {
         let host = sim.host(name);
         let world = sim.process(host);
         let shard = Rc::new(
-            Box::pin(Shard::open_with_journal(
+            Box::pin(Shard::open_with_journal_bucket(
                 world.clone(),
                 world.store(),
                 config,
                 journal.clone(),
+                has_url.then(|| world.store()),
             ))
             .await
             .unwrap(),
@@ -231,6 +240,17 @@ async fn fail_over(sim: &Sim, config: &JournalConfig, round: u64) -> Node {
     panic!("seed {}: the takeover keeps failing", sim.seed());
 }
 
+fn inject_store_faults(sim: &Sim, is_on: bool) {
+    let odds = if is_on { Odds::one_in(40) } else { Odds::NEVER };
+    sim.set_store_faults(StoreFaults {
+        lost_request: odds,
+        lost_answer: odds,
+        late: odds,
+        repeated: odds,
+        ..StoreFaults::default()
+    });
+}
+
 /// Whether each failover finds the content of one moment at or after the last flush. Odd seeds use a group.
 fn survives(seed: u64, mode: DurabilityLevel, plant: fn(&mut JournalConfig)) -> bool {
     simulate(seed, async move |sim, ceph| {
@@ -258,6 +278,7 @@ fn survives(seed: u64, mode: DurabilityLevel, plant: fn(&mut JournalConfig)) -> 
                 device.flush().await.unwrap();
             }
             states.replace(vec![found]);
+            inject_store_faults(&sim, mode == DurabilityLevel::Store && seed % 3 == 2);
             node.world.spawn(guest(
                 sim.clone(),
                 devices,
@@ -279,6 +300,7 @@ fn survives(seed: u64, mode: DurabilityLevel, plant: fn(&mut JournalConfig)) -> 
                     .await;
             }
             sim.set_store_outage(None, false);
+            inject_store_faults(&sim, false);
             let (old, fault) = (node, sim.chance(|it| it.below(3)));
             // The local log may keep a part of an unacknowledged write.
             may_be_torn = fault == 0;
@@ -318,9 +340,21 @@ fn flushed_writes_survive_in_the_store_without_ceph() {
 }
 
 #[test]
-fn a_small_flush_to_the_store_writes_only_the_root_and_concurrent_ones_share_it() {
+fn flushed_writes_survive_in_the_store_without_a_journal() {
+    for seed in 0..24 {
+        assert!(
+            survives(seed, DurabilityLevel::Store, |it| it.avoids_objects = true),
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn without_a_journal_a_small_flush_writes_only_the_root_and_concurrent_ones_share_it() {
     simulate(1, async |sim, _| {
-        let node = Node::start(&sim, "a", &JournalConfig::default()).await;
+        let mut config = JournalConfig::default();
+        config.avoids_objects = true;
+        let node = Node::start(&sim, "a", &config).await;
         let data = node.connect("data").await;
         node.set(DurabilityLevel::Store).await;
         let requests = || {
@@ -409,7 +443,12 @@ fn local_durability_loses_them() {
 #[cfg(feature = "planted")]
 #[test]
 fn a_takeover_without_a_fence_is_caught() {
-    assert!((0..40).any(|seed| !survives(seed, DurabilityLevel::Ceph, |it| it.skips_fence = true)));
+    for level in [DurabilityLevel::Ceph, DurabilityLevel::Store] {
+        assert!(
+            (0..40).any(|seed| !survives(seed, level, |it| it.skips_fence = true)),
+            "{level:?}"
+        );
+    }
 }
 
 #[test]

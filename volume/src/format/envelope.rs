@@ -23,6 +23,7 @@ pub(crate) fn first_reader(format: u16) -> &'static str {
         1 | 2 => "0.1.0",
         3 => "0.2.0",
         4 => "0.4.0",
+        5 => "0.5.0",
         _ => env!("CARGO_PKG_VERSION"),
     }
 }

@@ -18,7 +18,7 @@ use super::inline::Inline;
 use super::name::VolumeName;
 use crate::crypto::keys::{Secret, Wrapped};
 use crate::group::{StoredGroup, tail_segments_max};
-use crate::journal::DurabilitySetting;
+use crate::journal::{DurabilitySetting, FORMAT_JOURNAL};
 use crate::lineage::snapshots::is_of_fork;
 use crate::{Change, GroupName, Limits, Owner, RootView, VolumeError, VolumeState};
 
@@ -49,7 +49,7 @@ const COUNT_MAX: u64 = 1 << 62;
 
 pub(crate) const ENVELOPE: Envelope = Envelope {
     magic: *b"GLIDROOT",
-    known: FORMAT_INLINE,
+    known: FORMAT_JOURNAL,
     body_bytes_max: 4 << 20,
 };
 
@@ -275,6 +275,9 @@ impl Root {
     /// A standalone root keeps the format that older builds can read (rule 31).
     pub(crate) fn format(&self) -> u16 {
         match self.group {
+            _ if matches!(self.durability, Some(DurabilitySetting::StoreJournal(_))) => {
+                FORMAT_JOURNAL
+            }
             _ if !self.content.inline.is_empty()
                 || self.durability == Some(DurabilitySetting::Store) =>
             {

@@ -105,10 +105,12 @@ pub struct Looked {
 }
 
 /// Advice for a versioned bucket, including ready-to-use lifecycle rules. The bucket may be shared, so the rules cover
-/// only the prefix `place`, or only the volume and group directories if `place` is empty.
+/// only the prefix `place`, or only the directories of volumes, groups and journals if `place` is empty.
 pub fn versions_hint(place: &str) -> String {
     let folders = match place {
-        "" => vec![VOLUMES.to_owned(), GROUPS.to_owned()],
+        "" => [VOLUMES, GROUPS, world::store::JOURNALS]
+            .map(str::to_owned)
+            .to_vec(),
         place => vec![format!("{place}/")],
     };
     let rules = folders.iter().map(|folder| {

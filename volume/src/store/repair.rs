@@ -236,6 +236,10 @@ impl<W: World> Repair<W> {
             Box::pin(bucket.bury(name, &|_| ())).await?;
             return Err(error);
         }
+        let durability = self.source.durability_setting();
+        target.stage_durability_setting(
+            durability.map(crate::journal::DurabilitySetting::without_session),
+        );
         Box::pin(publish(&target, Vec::new(), VolumeState::Detached)).await?;
         let mut data = self.data.take();
         data.damaged.sort_by_key(|it| it.offset);

@@ -16,7 +16,7 @@ use crate::format::root::{
 use crate::format::segment;
 use crate::gc::ledger::{Chunk, Dead, Entry, Ledger, Table, Totals};
 use crate::group::{Group, Member, Phase};
-use crate::journal::DurabilitySetting;
+use crate::journal::{DurabilitySetting, StoreSession};
 use crate::map::leaf::{Directory, Leaf, LeafBuilder, LeafRow};
 use crate::map::runs::{MapIndex, Part, Run};
 
@@ -205,6 +205,20 @@ fn golden_inline_segments() {
     );
     let golden = golden!("root-4-inline");
     assert_golden("root-4-inline", &root.encode(None), &golden);
+    assert_eq!(Root::decode(&name, &golden, None).expect("reads"), root);
+}
+
+#[test]
+fn golden_store_journal() {
+    let mut session = StoreSession::new([9; 16], 7, true);
+    session.first = 300;
+    let (name, mut root) = (
+        VolumeName::parse("vm-alice").expect("a name"),
+        with_inline(full_root(Vec::new())),
+    );
+    root.durability = Some(DurabilitySetting::StoreJournal(session));
+    let golden = golden!("root-5-journal");
+    assert_golden("root-5-journal", &root.encode(None), &golden);
     assert_eq!(Root::decode(&name, &golden, None).expect("reads"), root);
 }
 

@@ -47,7 +47,7 @@ fn a_look_tells_of_a_versioned_bucket() {
 fn the_hint_on_versions_is_a_rule_for_this_prefix_alone() {
     for (place, folders) in [
         ("vms/a", &["vms/a/"][..]),
-        ("", &["nbd/", "groups/"]),
+        ("", &["nbd/", "groups/", "journal/"]),
         ("a\"b", &["a\"b/"]),
     ] {
         let hint = versions_hint(place);

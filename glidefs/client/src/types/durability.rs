@@ -27,7 +27,7 @@ pub struct SetDurabilityDocument {
 pub struct DurabilityDocument {
     pub name: String,
     pub durability: DurabilityMode,
-    /// Whether flushes go to the journal now. If not, flushes with `ceph` durability wait for a publish.
+    /// Whether flushes go to the journal now. If not, flushes with `store` or `ceph` durability wait for a publish.
     pub journaling: bool,
     /// Why the journal is not in use.
     pub error: Option<String>,
@@ -66,7 +66,7 @@ pub struct SetDurability {
 pub struct DurabilityStatus {
     pub name: String,
     pub durability: DurabilityLevel,
-    /// Whether flushes go to the journal now. If not, flushes with `ceph` durability wait for a publish.
+    /// Whether flushes go to the journal now. If not, flushes with `store` or `ceph` durability wait for a publish.
     pub journaling: bool,
     /// Why the journal is not in use.
     pub error: Option<String>,
@@ -86,7 +86,7 @@ impl From<DurabilityMode> for DurabilityLevel {
     }
 }
 
-/// `store` durability has no journal, and becomes `local`.
+/// `store` durability becomes `local`.
 impl From<DurabilityStatus> for DurabilityDocument {
     fn from(status: DurabilityStatus) -> Self {
         let DurabilityStatus {

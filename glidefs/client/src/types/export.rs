@@ -192,7 +192,7 @@ pub struct PutDocument {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AcceptLossDocument {
-    /// Must equal the export's `damage.kept_seq`. Later writes are lost, unless a Ceph journal has them.
+    /// Must equal the export's `damage.kept_seq`. Later writes are lost, unless a journal has them.
     pub kept_seq: u64,
 }
 

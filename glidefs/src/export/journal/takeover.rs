@@ -1,13 +1,15 @@
 //! Recovers the previous owner's flushed writes: fence, read, publish. This runs after the root is taken and before the log
 //! attaches the volume, so after a crash at any point the next open repeats it.
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join, try_join_all};
 use glidefs_nbd::device::ConnectError;
-use glidefs_volume::journal::{Durability, Entry, Session, replay};
+use glidefs_volume::journal::{
+    Codec, DurabilitySetting, Entry, Session, StoreJournal, StoreSession, replay,
+};
 use glidefs_volume::{Members, Volume};
 use world::World;
 
-use super::{nonce, object_names, pool_id, store};
+use super::{nonce, object_names, pool_id, store, store_journal};
 use crate::control::DurabilityLevel;
 use crate::export::context::ShardContext;
 use crate::export::open::decide::Records;
@@ -19,6 +21,52 @@ pub(super) fn session<W: World>(volumes: &[Volume<W>]) -> Option<Session> {
         .find_map(|volume| volume.durability()?.session())
 }
 
+pub(in crate::export) fn store_session<W: World>(volumes: &[Volume<W>]) -> Option<StoreSession> {
+    volumes
+        .iter()
+        .find_map(|volume| match volume.durability_setting()? {
+            DurabilitySetting::StoreJournal(session) => Some(session),
+            _ => None,
+        })
+}
+
+fn lead<W: World>(members: &Members<W>) -> &Volume<W> {
+    let lead = members.volumes().iter().min_by_key(|it| it.root().volume);
+    lead.expect("a group has members")
+}
+
+/// Fails unless this node can reach the session's objects.
+async fn find_objects<W: World>(
+    context: &ShardContext<W>,
+    members: &Members<W>,
+    session: StoreSession,
+) -> Result<StoreJournal<W>, String> {
+    let objects = store_journal(context, lead(members), session)?;
+    Box::pin(objects.check())
+        .await
+        .map_err(|error| error.to_string())?;
+    Ok(objects)
+}
+
+async fn read_objects<W: World>(
+    objects: &StoreJournal<W>,
+    codec: &Codec,
+    fences: bool,
+) -> Result<Vec<Entry>, String> {
+    let mut entries = Vec::new();
+    for batch in Box::pin(objects.read(fences))
+        .await
+        .map_err(|error| error.to_string())?
+    {
+        let decoded = codec.decode(&batch)?;
+        if decoded.is_empty() {
+            return Err("a batch is damaged".to_owned());
+        }
+        entries.extend(decoded);
+    }
+    Ok(entries)
+}
+
 /// Refuses a volume whose journal this node cannot use, before its owner is fenced for nothing. Returns the argument for
 /// [`recover`], or `None` if the journal is lost and the takeover may continue without it.
 pub(in crate::export) async fn check_access<W: World>(
@@ -26,6 +74,11 @@ pub(in crate::export) async fn check_access<W: World>(
     members: &Members<W>,
     if_lost: IfJournalLost,
 ) -> Result<Option<IfJournalLost>, ConnectError> {
+    if let Some(session) = store_session(members.volumes()).filter(|_| !context.is_ahead(members))
+        && let Err(why) = find_objects(context, members, session).await
+    {
+        return accept(unavailable(members, why), if_lost).map(|()| None);
+    }
     if context.journal.mode_of(members.volumes()) != DurabilityLevel::Ceph {
         return Ok(Some(if_lost));
     }
@@ -50,8 +103,19 @@ pub(crate) async fn check_journal<W: World>(
     context: &ShardContext<W>,
     members: &Members<W>,
 ) -> Result<bool, ConnectError> {
-    let lead = members.volumes().iter().min_by_key(|it| it.root().volume);
-    let Some((session, lead)) = session(members.volumes()).zip(lead) else {
+    let lead = lead(members);
+    if let Some(session) = store_session(members.volumes()) {
+        let _permit = context.replaying.acquire().await;
+        let read = async {
+            let objects = find_objects(context, members, session).await?;
+            read_objects(&objects, &lead.store_journal_codec(session), false).await
+        };
+        return read
+            .await
+            .map(|_| true)
+            .map_err(|why| unavailable(members, why));
+    }
+    let Some(session) = session(members.volumes()) else {
         return Ok(false);
     };
     check_objects(context, members, session).await?;
@@ -93,7 +157,7 @@ fn accept(error: ConnectError, if_lost: IfJournalLost) -> Result<(), ConnectErro
     if if_lost == IfJournalLost::Refuse {
         return Err(error);
     }
-    tracing::warn!(%error, "continuing without the Ceph journal, at the operator's request");
+    tracing::warn!(%error, "continuing without the journal, at the operator's request");
     Ok(())
 }
 
@@ -104,13 +168,25 @@ pub(in crate::export) async fn recover<W: World>(
     if_lost: IfJournalLost,
 ) -> Result<(), ConnectError> {
     // A log with valid unpublished records belongs to the last writer, and has everything that it flushed.
-    let Some(session) = session(members.volumes()).filter(|_| !context.is_ahead(members)) else {
+    let sessions = (session(members.volumes()), store_session(members.volumes()));
+    if sessions == (None, None) || context.is_ahead(members) {
         return Ok(());
-    };
+    }
     let _permit = context.replaying.acquire().await;
     let mut sorted = members.volumes().to_vec();
     sorted.sort_by_key(|volume| volume.root().volume);
-    let mut entries = match fence_and_read(context, &sorted[0], session).await {
+    let read = match sessions {
+        (_, Some(session)) => Box::pin(fence_and_read_objects(context, &sorted[0], session)).await,
+        (session, None) => {
+            Box::pin(fence_and_read(
+                context,
+                &sorted[0],
+                session.expect("there is one"),
+            ))
+            .await
+        }
+    };
+    let mut entries = match read {
         Ok(entries) => entries,
         Err(why) => return accept(unavailable(members, why), if_lost),
     };
@@ -137,7 +213,11 @@ pub(in crate::export) async fn recover<W: World>(
                 .await
                 .map_err(|error| unavailable(members, error))?,
         );
-        volume.stage_durability(Some(Durability::Ceph(None)));
+        volume.stage_durability_setting(
+            volume
+                .durability_setting()
+                .map(DurabilitySetting::without_session),
+        );
         // The replay makes any cached pages stale.
         context.intend_take(&root, Records::Drop, nonce).await?;
     }
@@ -153,9 +233,42 @@ pub(in crate::export) async fn recover<W: World>(
     tracing::info!(
         export = members.asked().root().name,
         writes,
-        "replayed the Ceph journal"
+        "replayed the journal"
     );
+    delete_replayed(context, &sorted[0], sessions.1);
     Ok(())
+}
+
+/// After a failure, the next session deletes the objects.
+fn delete_replayed<W: World>(
+    context: &ShardContext<W>,
+    lead: &Volume<W>,
+    session: Option<StoreSession>,
+) {
+    if let Some(Ok(objects)) = session.map(|it| store_journal(context, lead, it)) {
+        context
+            .world
+            .spawn(async move { drop(Box::pin(objects.collect(false)).await) });
+    }
+}
+
+async fn fence_and_read_objects<W: World>(
+    context: &ShardContext<W>,
+    lead: &Volume<W>,
+    session: StoreSession,
+) -> Result<Vec<Entry>, String> {
+    #[cfg(feature = "planted")]
+    let fences = !context.journal.skips_fence;
+    #[cfg(not(feature = "planted"))]
+    let fences = true;
+    let objects = store_journal(context, lead, session)?;
+    // The owner may have started this session after the check of the takeover.
+    let (checked, entries) = join(
+        objects.check(),
+        read_objects(&objects, &lead.store_journal_codec(session), fences),
+    )
+    .await;
+    checked.map_err(|error| error.to_string()).and(entries)
 }
 
 async fn fence_and_read<W: World>(
@@ -194,6 +307,6 @@ async fn read<W: World>(
 fn unavailable<W: World>(members: &Members<W>, why: impl std::fmt::Display) -> ConnectError {
     let name = members.asked().root().name;
     ConnectError::Unavailable(format!(
-        "`{name}` cannot be opened until its Ceph journal is replayed: {why}; if the journal is lost for good, add --without-journal (docs/runbooks/ceph.md)"
+        "`{name}` cannot be opened until its journal is replayed: {why}; if the journal is lost for good, add --without-journal (docs/runbooks/journal.md)"
     ))
 }

@@ -1,5 +1,7 @@
-//! The task that writes one journal. One batch is in flight at a time, so the journal never has a gap, and flushes that
-//! arrive meanwhile share the next batch.
+//! The task that writes one journal. In Ceph, one batch is in flight at a time, so the journal never has a gap, and flushes that
+//! arrive meanwhile share the next batch. [`objects`] has the sessions in an object store.
+
+mod objects;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -7,7 +9,7 @@ use std::time::Duration;
 
 use blockcache::Seq;
 use futures_util::future::try_join_all;
-use glidefs_volume::journal::{Codec, DurabilitySetting, Entry, Session};
+use glidefs_volume::journal::{Codec, DurabilitySetting, Entry, Session, StoreJournal};
 use world::World;
 use world::journal::{Change, WriterId};
 use world::race::race;
@@ -17,6 +19,7 @@ use crate::backoff::Backoff;
 use crate::control::DurabilityLevel;
 use crate::export::context::ShardContext;
 use crate::export::{Export, Role};
+pub(super) use objects::Progress;
 
 /// An object of this size takes no further batch. When all objects are full, clients wait for a publish.
 const OBJECT_BYTES_MAX: u64 = 32 << 20;
@@ -34,6 +37,8 @@ struct Writer<W: World> {
     names: [String; OBJECTS],
     /// The session that last tried to claim the objects.
     claimed: Option<WriterId>,
+    /// The last session in an object store, until its objects are deleted.
+    leftovers: Option<StoreJournal<W>>,
     failures: u32,
 }
 
@@ -56,6 +61,7 @@ pub(super) fn spawn<W: World>(
         exports,
         names: object_names(journal.members[0].id),
         claimed: None,
+        leftovers: None,
         failures: 0,
     };
     context.world.spawn(writer.run());
@@ -70,35 +76,43 @@ impl<W: World> Writer<W> {
         }
         while self.is_open() {
             let mode = self.journal.mode();
-            if mode != DurabilityLevel::Ceph {
-                let setting = match mode {
-                    DurabilityLevel::Store => Some(DurabilitySetting::Store),
-                    // Without a setting, the root keeps the format that older releases read.
-                    _ => (self.context.journal.default_level() != mode)
-                        .then_some(DurabilitySetting::Local),
-                };
-                if self.publish(setting).await {
-                    self.remove_objects().await;
+            let outcome = match mode {
+                DurabilityLevel::Ceph => Box::pin(self.session()).await,
+                DurabilityLevel::Store => {
+                    Box::pin(self.end_session(Some(DurabilitySetting::Store))).await;
+                    Box::pin(self.store_session()).await
                 }
-                self.until(|| self.journal.mode() != mode).await;
-                continue;
-            }
-            let outcome = Box::pin(self.session()).await;
-            self.journal.queue.take();
-            self.journal.queued_bytes.set(0);
-            self.journal.state.borrow_mut().journaling = false;
-            self.journal.progress.notify_waiters();
+                _ => {
+                    // Without a setting, the root keeps the format that older releases read.
+                    let is_default = self.context.journal.default_level() == mode;
+                    Box::pin(self.end_session((!is_default).then_some(DurabilitySetting::Local)))
+                        .await;
+                    self.until(|| self.journal.mode() != mode).await;
+                    Ok(())
+                }
+            };
+            self.journal.stop_appending();
             if let Err(why) = outcome {
-                self.fall_back(why).await;
+                Box::pin(self.fall_back(mode, why)).await;
             }
         }
         // After a detach everything is published. After any other end, the next owner needs the journal.
         let is_released = matches!(self.lead().role(), Role::Leaving | Role::Closed);
         if is_released && self.exports.iter().all(|it| it.ended_clean.get()) {
             self.remove_objects().await;
+            if let Some(objects) = self.leftovers.take() {
+                Box::pin(self.delete_objects(&objects)).await;
+            }
         }
         self.journal.is_closed.set(true);
         self.journal.progress.notify_waiters();
+    }
+
+    /// Publishes a root that names no session, and deletes the journal.
+    async fn end_session(&mut self, setting: Option<DurabilitySetting>) {
+        if self.end_store_session(setting).await {
+            self.remove_objects().await;
+        }
     }
 
     /// Runs until the export ends, its mode changes or a request to Ceph fails.
@@ -129,10 +143,7 @@ impl<W: World> Writer<W> {
         }
         try_join_all((0..OBJECTS).map(|object| self.change(object, Change::Clear))).await?;
         if self.journal.state.borrow_mut().error.take().is_some() {
-            tracing::info!(
-                export = self.lead().name(),
-                "the Ceph journal has recovered"
-            );
+            tracing::info!(export = self.lead().name(), "the journal has recovered");
         }
         self.append_batches(&volume.journal_codec(session)).await
     }
@@ -167,7 +178,7 @@ impl<W: World> Writer<W> {
             journal.state.borrow_mut().journaling = has_room;
             journal.state.borrow_mut().journal_bytes = objects.iter().map(|it| it.bytes).sum();
             let entries = if has_room {
-                self.next_batch()
+                self.next_batch(BATCH_BYTES_MAX)
             } else {
                 Vec::new()
             };
@@ -197,12 +208,12 @@ impl<W: World> Writer<W> {
     }
 
     /// Empty if nothing is due.
-    fn next_batch(&self) -> Vec<Entry> {
+    fn next_batch(&self, bytes_max: usize) -> Vec<Entry> {
         let journal = &self.journal;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let is_due = journal.is_flush_waiting.get() || journal.queued_bytes.get() >= SEND_BYTES_MIN;
         if is_due && let Some(queue) = &mut *journal.queue.borrow_mut() {
-            while bytes < BATCH_BYTES_MAX
+            while bytes < bytes_max
                 && let Some(entry) = queue.pop_front()
             {
                 bytes += entry.encoded_len();
@@ -216,9 +227,9 @@ impl<W: World> Writer<W> {
         batch
     }
 
-    /// Ends the session in the root, so that a takeover does not need Ceph. If another node fenced the journal, this publish
+    /// Ends the session in the root, so that a takeover does not need the journal. If another node fenced the journal, this publish
     /// finds that out.
-    async fn fall_back(&mut self, error: String) {
+    async fn fall_back(&mut self, mode: DurabilityLevel, error: String) {
         let is_new = self
             .journal
             .state
@@ -230,30 +241,31 @@ impl<W: World> Writer<W> {
             tracing::warn!(
                 export = self.lead().name(),
                 error,
-                "cannot write the Ceph journal; flushes wait for a publish (docs/runbooks/ceph.md)"
+                "cannot write the journal; flushes wait for a publish (docs/runbooks/journal.md)"
             );
         }
-        self.publish(Some(DurabilitySetting::Ceph(None))).await;
+        let setting = match mode {
+            DurabilityLevel::Ceph => DurabilitySetting::Ceph(None),
+            _ => DurabilitySetting::Store,
+        };
+        self.publish(Some(setting)).await;
         self.failures = self.failures.saturating_add(1);
         let mut jitter = [0; 4];
         self.context.world.fill_random(&mut jitter);
         let pause = RESTART.wait(self.failures, u32::from_le_bytes(jitter), None);
         race(
             self.context.world.sleep(pause),
-            self.until(|| self.journal.mode() != DurabilityLevel::Ceph),
+            self.until(|| self.journal.mode() != mode),
         )
         .await;
     }
 
-    /// Records `durability` in the root, with a cut that covers every write so far. False if the export ends first.
+    /// Records `durability` in the root, with a cut that covers every write so far. False if the export ends first, or a drain stages another.
     async fn publish(&self, durability: Option<DurabilitySetting>) -> bool {
         let journal = &self.journal;
-        journal.next.set(Some(durability));
-        journal
-            .members
-            .iter()
-            .for_each(|it| it.base.set(it.last.get()));
-        while !journal.roots_have(durability) && self.is_open() {
+        journal.stage(durability);
+        let is_wanted = || self.is_open() && journal.next.get() == Some(durability);
+        while !journal.roots_have(durability) && is_wanted() {
             self.lead().orders.carry();
             self.next_event().await;
         }
@@ -263,7 +275,7 @@ impl<W: World> Writer<W> {
         self.exports
             .iter()
             .for_each(|it| it.orders.news.notify_waiters());
-        self.is_open()
+        is_wanted()
     }
 
     async fn change(&self, object: usize, change: Change) -> Result<(), String> {

@@ -26,7 +26,7 @@ pub(crate) struct OpenOptions {
     pub(crate) group: Option<Id>,
 }
 
-/// What to do with a volume whose Ceph journal cannot be read.
+/// What to do with a volume whose journal cannot be read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum IfJournalLost {
     #[default]

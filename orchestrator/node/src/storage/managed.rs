@@ -16,8 +16,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use blixard_api::client::{Address, Client, ClientError};
-use blixard_api::config::CacheConfig;
-use blixard_api::config::GlideFsConfig;
+use blixard_api::config::{CacheConfig, GlideFsConfig, JournalConfig};
 use glidefs_client::types::HealthDocument;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
@@ -110,6 +109,7 @@ pub struct ManagedGlideFs {
     program: String,
     folder: PathBuf,
     cache: CacheConfig,
+    journal: Option<JournalConfig>,
     credentials_file: Option<PathBuf>,
     /// Set if this process started the server.
     child: Option<Child>,
@@ -125,6 +125,15 @@ impl ManagedGlideFs {
         folder: &Path,
         named: &GlideFsConfig,
         cache: CacheConfig,
+    ) -> Result<Self, ManagedError> {
+        Self::start_with_journal(folder, named, cache, None).await
+    }
+
+    pub async fn start_with_journal(
+        folder: &Path,
+        named: &GlideFsConfig,
+        cache: CacheConfig,
+        journal: Option<JournalConfig>,
     ) -> Result<Self, ManagedError> {
         let config = folder.join(CONFIG);
         let file_error = |why: &dyn std::fmt::Display| ManagedError::File {
@@ -149,6 +158,7 @@ impl ManagedGlideFs {
             program: named.program.clone(),
             folder: folder.to_owned(),
             cache,
+            journal,
             credentials_file: credentials::write(&named.program, folder)
                 .await
                 .map_err(|error| file_error(&error))?,
@@ -232,9 +242,11 @@ impl ManagedGlideFs {
                 why: error.to_string(),
             })?;
         }
-        cache::apply(&self.folder, &self.cache).map_err(|error| ManagedError::File {
-            file: self.folder.join(CONFIG).display().to_string(),
-            why: error.to_string(),
+        cache::apply(&self.folder, &self.cache, self.journal.as_ref()).map_err(|error| {
+            ManagedError::File {
+                file: self.folder.join(CONFIG).display().to_string(),
+                why: error.to_string(),
+            }
         })?;
         let log = self.folder.join(LOG);
         let earlier_bytes = log.metadata().map_or(0, |it| it.len());

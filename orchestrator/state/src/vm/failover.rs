@@ -52,7 +52,7 @@ pub struct Takeover {
     pub home: NodeId,
     cause: Cause,
     is_requested: bool,
-    /// Also covers writes that are only in an unreadable Ceph journal.
+    /// Also covers writes that are only in an unreadable journal.
     pub accepts_loss: bool,
     /// The ID of its salvage, once it has begun.
     pub salvage: Option<u64>,

@@ -375,14 +375,16 @@ fn a_ceph_journal_keeps_flushed_writes_through_a_takeover() -> Result<()> {
 #[requires(cluster, "nbdinfo")]
 #[test]
 fn flushed_writes_survive_a_destroyed_cache_without_ceph() -> Result<()> {
-    run("store-durability", &["kills"])
+    run("store-durability", &["kills", "second_bucket"])
 }
 
 #[tier(full, recovery)]
 #[requires(cluster)]
 #[test]
 fn store_durability_holds_through_faults_and_other_features() -> Result<()> {
-    run("store-durability-faults", &[])
+    run("store-durability", &["outage"])?;
+    run("store-durability-faults", &["journal"])?;
+    run("store-durability-faults", &["inline"])
 }
 
 #[tier(standard)]

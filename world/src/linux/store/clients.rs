@@ -67,7 +67,7 @@ pub(super) fn build(
         "s3" => aws_profile::complete(config, options).map_err(invalid)?,
         _ => (config.clone(), options.clone()),
     };
-    validate::settings(config, url).map_err(invalid)?;
+    validate::settings(config, url, options.may_list_unsorted).map_err(invalid)?;
     let built = match url.scheme() {
         "s3" => {
             let connector = Connector {
@@ -130,6 +130,7 @@ fn s3_location(
     };
     let builder = AmazonS3Builder::new()
         .with_bucket_name(bucket)
+        .with_s3_express(bucket.ends_with(validate::EXPRESS_SUFFIX))
         .with_region(config.region.clone().unwrap_or_default())
         .with_virtual_hosted_style_request(is_virtual);
     match &config.endpoint {

@@ -33,6 +33,7 @@ pub(super) struct Cloud {
     is_azure: bool,
     storage_class: Option<String>,
     is_strict: bool,
+    may_be_unsorted: bool,
     checks_before_replace: AtomicBool,
     prefix: Path,
     version: Version,
@@ -74,6 +75,7 @@ impl Cloud {
             checksummed,
             is_azure: url.scheme() == "az",
             storage_class: options.storage_class.clone(),
+            may_be_unsorted: options.may_list_unsorted,
             is_strict: options.strict_conditional_writes,
             checks_before_replace: AtomicBool::new(false),
             prefix,
@@ -189,7 +191,11 @@ impl Cloud {
     pub(super) async fn create(&self, key: &str, body: Bytes) -> Result<ETag, Failure> {
         let path = self.path(key)?;
         let mut options = PutOptions::from(PutMode::Create);
-        if let Some(class) = &self.storage_class {
+        if let Some(class) = self
+            .storage_class
+            .as_ref()
+            .filter(|_| !key.starts_with(crate::store::JOURNALS))
+        {
             options
                 .attributes
                 .insert(Attribute::StorageClass, class.clone().into());

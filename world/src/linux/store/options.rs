@@ -26,6 +26,8 @@ pub struct StoreOptions {
     pub strict_conditional_writes: bool,
     /// Read an AWS profile only if one is named. For a configuration that has its own keys.
     pub ignores_default_profile: bool,
+    /// The caller lists only whole directories, without an offset. That admits S3 Express directory buckets.
+    pub may_list_unsorted: bool,
     /// By canonical `object_store` key.
     pub(super) client: BTreeMap<String, String>,
 }
@@ -66,6 +68,13 @@ impl StoreOptions {
             .retain(|key, _| !super::clients::is_credential(key));
         self.ca_bundle = None;
         self
+    }
+
+    /// Removes what is true only of one service: its server-side encryption and addressing style.
+    pub fn leave_service(&mut self) {
+        self.client
+            .retain(|key, _| !key.starts_with("aws_sse") && key != "aws_server_side_encryption");
+        self.addressing_style = None;
     }
 
     /// Whether these options say where AWS credentials come from.

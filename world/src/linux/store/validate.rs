@@ -10,8 +10,15 @@ const VALUE_BYTES_MAX: usize = 16 << 10;
 /// S3 allows keys of this length.
 const URL_BYTES_MAX: usize = 1024;
 
+/// Ends the name of an S3 Express directory bucket.
+pub(super) const EXPRESS_SUFFIX: &str = "--x-s3";
+
 /// Checks the configuration, and the environment variables that the library reads for this scheme.
-pub(super) fn settings(config: &StoreConfig, url: &Url) -> Result<(), String> {
+pub(super) fn settings(
+    config: &StoreConfig,
+    url: &Url,
+    may_list_unsorted: bool,
+) -> Result<(), String> {
     let has_keys = config.access_key_id.is_some() && config.secret_access_key.is_some();
     let prefix = match url.scheme() {
         "s3" => Some(if has_keys { "AWS_SSE_" } else { "AWS_" }),
@@ -26,7 +33,7 @@ pub(super) fn settings(config: &StoreConfig, url: &Url) -> Result<(), String> {
     }
     let bucket = url.host_str().unwrap_or_default();
     host_label("the bucket name", bucket)?;
-    if url.scheme() == "s3" && bucket.ends_with("--x-s3") {
+    if url.scheme() == "s3" && bucket.ends_with(EXPRESS_SUFFIX) && !may_list_unsorted {
         return Err("S3 Express directory buckets do not list keys in order, which garbage collection needs; use a general purpose bucket".to_owned());
     }
     config

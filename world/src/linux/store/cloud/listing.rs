@@ -42,7 +42,9 @@ impl Cloud {
             else {
                 continue;
             };
-            check_order(&previous, &key)?;
+            if !self.may_be_unsorted {
+                check_order(&previous, &key)?;
+            }
             previous.clone_from(&key);
             if key.starts_with(prefix) {
                 listed.push(Listed {
