@@ -59,11 +59,32 @@ pub(crate) fn arguments(image: &ImageRef) -> import::Arguments {
     )
 }
 
+const WORK_PREFIX: &str = "blixard-unpacked.";
+
+/// Removes the work directories that this user's killed or timed-out commands left over a day ago.
+fn remove_abandoned(parent: &Path) {
+    use std::os::unix::fs::MetadataExt as _;
+    let is_abandoned = |it: std::fs::Metadata| {
+        let age = it.modified().ok().and_then(|at| at.elapsed().ok());
+        it.is_dir()
+            && it.uid() == rustix::process::geteuid().as_raw()
+            && age.is_some_and(|it| it.as_secs() > 24 * 3600)
+    };
+    for entry in parent.read_dir().into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with(WORK_PREFIX)
+            && entry.metadata().is_ok_and(is_abandoned)
+        {
+            std::fs::remove_dir_all(entry.path()).ok();
+        }
+    }
+}
+
 /// Private, because an unpacked image has setuid files. Not in /tmp by default, which is often in memory.
 pub fn work_directory() -> io::Result<tempfile::TempDir> {
     let parent = std::env::var_os("TMPDIR").unwrap_or_else(|| "/var/tmp".into());
+    remove_abandoned(Path::new(&parent));
     tempfile::Builder::new()
-        .prefix("blixard-")
+        .prefix(WORK_PREFIX)
         .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700))
         .tempdir_in(parent)
 }

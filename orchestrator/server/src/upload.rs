@@ -104,14 +104,28 @@ async fn serve<R: DeserializeOwned, T: Serialize>(
     .await?
 }
 
+/// A status that ends with a newline is a log, to which later ones append. Without news, the last line keeps the connection alive.
+fn new_lines<'a>(sent: &str, latest: &'a str) -> Vec<&'a str> {
+    match latest.strip_prefix(sent) {
+        _ if !latest.ends_with('\n') => vec![latest],
+        Some("") => Vec::from_iter(latest.lines().next_back()),
+        Some(added) if sent.ends_with('\n') => added.lines().collect(),
+        _ => latest.lines().collect(),
+    }
+}
+
 async fn send_progress(
     output: &mut WriteHalf<DuplexStream>,
     mut updates: watch::Receiver<String>,
 ) -> io::Result<()> {
     let mut is_open = updates.changed().await.is_ok();
+    let mut sent = String::new();
     while is_open {
-        let status = ImportStatus::<()>::Progress(updates.borrow_and_update().clone());
-        send(output, status).await?;
+        let latest = updates.borrow_and_update().clone();
+        for line in new_lines(&sent, &latest) {
+            send(output, ImportStatus::<()>::Progress(line.to_owned())).await?;
+        }
+        sent = latest;
         is_open = !matches!(
             timeout(STATUS_INTERVAL, updates.changed()).await,
             Ok(Err(_))

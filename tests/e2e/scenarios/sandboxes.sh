@@ -343,6 +343,10 @@ WORKDIR /src
 RUN --mount=type=cache,target=cache/deep --mount=source=input,target=input cat input >cache/deep/kept && ! touch input
 RUN --mount=type=cache,target=cache/deep --mount=type=secret,id=key,required --mount=type=secret,id=key,env=KEY \
     echo $(cat cache/deep/kept) $(wc -c </run/secrets/key) ${#KEY} $(ls -A) >/result
+RUN mkdir -p /real && ln -s real /linked
+RUN --mount=source=input,target=/linked/file --mount=type=cache,target=/o chown 7 /o && cat /real/file && seq 200
+RUN --mount=type=cache,target=/o/inner --mount=type=cache,target=/o test "$(stat -c %u /o)" = 7 && touch /o/inner/x
+RUN --mount=type=cache,id=/o/inner,target=/i test -e /i/x
 FROM scratch
 ARG TOKEN
 COPY --from=build /bin/busybox /
@@ -351,12 +355,13 @@ HEALTHCHECK CMD false
 CMD ["/busybox", "sh", "-c", ": ${DATABASE_URL:?}; sleep 9999"]
 END
     refuses 'needs the secret `key`' "${build[@]}"
-    template=$(KEY=secret-5678 "${build[@]}" --secret id=key,env=KEY | jq -r .template_vm)
+    template=$(KEY=secret-5678 "${build[@]}" --secret id=key,env=KEY 2>build.log | jq -r .template_vm) || fail "$(<build.log)"
+    prints 200 grep -cE 'stage 1: [0-9]+$' build.log
     blixard vm create mounted --image mounted --memory 128 -e DATABASE_URL=set
     prints 'bound 11 11 cache' guest mounted 'test ! -e /bin -a ! -e /stage -a ! -e /.blixard/mounts; cat /result'
     blixard vm delete mounted --purge
     step "the template's memory has no build argument"
-    on 1 qemu-img convert "nbd+unix:///$template.memory@template?socket=$WORK/n1/nbd.sock" memory
+    on 1 qemu-img convert "nbd+unix:///$template.memory@template?socket=$(grep -oP '^unix_socket = "\K[^"]+' n1/glidefs.toml)" memory
     grep -qa DATABASE_URL memory
     exits 1 grep -qaE 'argument-1234|secret-5678' memory
 }

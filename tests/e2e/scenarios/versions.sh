@@ -2,8 +2,8 @@
 # A new version of an image, a template or a function stores only what changed. Node 1 imports, and node 2 reads.
 # The argument `long` imports 20 versions, and adds builds and functions. STEPS selects among the checks.
 # shellcheck disable=SC2016 # The guests expand these variables.
-# shellcheck source=tests/e2e/scenarios/cluster.sh
-. "$(dirname "$0")/cluster.sh"
+# shellcheck source=tests/e2e/scenarios/faults.sh
+. "$(dirname "$0")/faults.sh"
 # shellcheck source=tests/e2e/scenarios/oci.sh
 . "$SCENARIOS/oci.sh"
 VERSIONS=2 CHECKS=(imports)
@@ -35,7 +35,6 @@ checksum() { (cd "$1" && cat early library note-* | md5sum); }
 check_disk() {
     rm -f exported
     on 2 blixard image export "$1" exported
-    # The snapshot of a build has a frozen filesystem, whose summary of free blocks is not final.
     e2fsck -fn exported &>fsck.log || fail "$(<fsck.log)"
 }
 
@@ -85,16 +84,17 @@ check_builds() {
 }
 
 check_functions() {
-    local version changed id
+    local version changed disk
     for version in 1 2 3; do
         changed=$(write_version code "$version")
         printf '%s\n' 'import subprocess' 'def handler(event, context):' \
             '    return subprocess.getoutput("cat early library note-* | md5sum")' >code/main.py
-        id=$(blixard --json fn deploy sum code --runtime python --handler main.handler | jq -r .id)
-        ((version == 1)) || within_limit "function $version stored" "$(stored_kib "function.$id.disk")" "$changed"
+        blixard fn deploy sum code --runtime python --handler main.handler
+        disk=$(find store/nbd -maxdepth 1 -name 'function.*.disk' -newer code/main.py -printf %f)
+        ((version == 1)) || within_limit "function $version stored" "$(stored_kib "${disk:?}")" "$changed"
         prints "\"$(checksum code)\"" on 2 blixard fn invoke sum
     done
-    eventually lacks staging glidefs export list --all -c n1/glidefs.toml
+    eventually json_matches 'all(.role == "deleted" or (.name | contains("staging") | not))' glidefs_of 1 export list --all --json
 }
 
 start_cluster 2

@@ -13,8 +13,10 @@ const MEMORY: &str = "/run/blixard/mounts";
 impl Builder<'_> {
     /// After a failure the mounts stay, and the VM takes no further snapshot.
     pub(super) async fn exec_with(&self, mut process: Process, mounts: &[Mount]) -> Result<()> {
-        let mut mounted = Vec::new();
-        for (number, mount) in mounts.iter().enumerate() {
+        let (mut mounted, mut mounts) = (Vec::new(), Vec::from_iter(mounts));
+        // A parent's mount would hide those below it.
+        mounts.sort_by_key(|it| &it.target);
+        for (number, mount) in mounts.into_iter().enumerate() {
             let number = number.to_string();
             let source = match mount.kind {
                 MountKind::Bind => mount.bind_source(),

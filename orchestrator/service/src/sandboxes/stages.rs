@@ -81,7 +81,7 @@ impl Node {
         progress: &watch::Sender<String>,
         prefix: &str,
     ) -> Result<Vec<Packed>> {
-        let log = |line: &str| drop(progress.send_replace(format!("{prefix}{line}")));
+        let log = |line: &str| append_line(progress, &format!("{prefix}{line}"));
         let cancel = async {
             progress.closed().await;
             // The build then fails at its next call.
@@ -100,6 +100,17 @@ impl Node {
             never = Box::pin(cancel) => never,
         }
     }
+}
+
+/// The reader sees only the latest value, so that has the earlier lines too.
+fn append_line(progress: &watch::Sender<String>, line: &str) {
+    const LOG_BYTES_MAX: usize = 1 << 20;
+    progress.send_modify(|log| {
+        if log.len() > LOG_BYTES_MAX {
+            log.clear();
+        }
+        log.extend([line, "\n"]);
+    });
 }
 
 /// Without the cache too, the steps that stages have in common run only once.

@@ -26,6 +26,8 @@ finish() {
 add_mount() {
     local missing=$3 list=/run/blixard/mounts/$1.created
     mkdir -p /run/blixard/mounts
+    # A cache keeps the owner that an earlier step gave it, unless this mount names another.
+    [ ! -d "$2" ] || [ "$4 $5" != '0:0 755' ] || set -- "$1" "$2" "$3" '' '' "$6"
     [ -e "$2" ] || mkdir -p "$2"
     [ -z "$4" ] || { chown "$4" "$2" && chmod "$5" "$2"; }
     : >"$list"
@@ -35,7 +37,7 @@ add_mount() {
     done
     if [ -d "$2" ]; then mkdir -p "$3"; elif [ ! -e "$3" ]; then mkdir -p "$(dirname "$3")" && : >"$3"; fi
     mount --bind "$2" "$3"
-    [ "$6" = rw ] || mount -o remount,bind,ro "$3"
+    [ "$6" = rw ] || mount -o remount,bind,ro "$(realpath "$3")"
 }
 
 # NUMBER TARGET SOURCE_TO_DELETE: also removes the empty mount point, if `add_mount` created it.

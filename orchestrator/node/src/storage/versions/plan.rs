@@ -95,6 +95,12 @@ impl Plan {
         )?;
         let [kept, written] = [Action::Keep, Action::Write]
             .map(|action| plan.actions.iter().filter(|it| **it == action).count());
+        tracing::info!(
+            kept,
+            written,
+            is_opaque = matches!(layout, Layout::Opaque(_)),
+            "compared the blocks of two versions"
+        );
         Ok((100 * kept >= SHARED_PERCENT_MIN * (kept + written)).then_some(plan))
     }
 }

@@ -16,10 +16,15 @@ const CROWDED: usize = VERSIONS_MAX / 10 * 9;
 impl State {
     /// The version that the next one of this name probably has the most in common with.
     pub fn previous_image(&self, name: &Name) -> Option<&Image> {
-        let series = self.versions_beside(name).into_iter();
-        series
-            .filter(|it| is_same_series(&it.name, name))
-            .max_by_key(|it| it.name == *name)
+        let words = generated_words(name);
+        let likeness = |it: &Image| {
+            let pairs = generated_words(&it.name).into_iter().zip(&words);
+            (it.name == *name, pairs.take_while(|(a, b)| a == *b).count())
+        };
+        let versions = self.versions_beside(name).into_iter();
+        versions
+            .filter(|it| likeness(it) > (false, 0))
+            .max_by_key(|it| likeness(it))
     }
 
     /// The IDs of the unused versions to delete once `name` has a new one, oldest first.
@@ -81,14 +86,29 @@ impl State {
     }
 }
 
-/// Each tag that a VM pulls has an image of its own, such as `web-1-2-0a1b2c3d`. Those with the same first word are a series.
-fn is_same_series(a: &Name, b: &Name) -> bool {
-    fn first_word(name: &Name) -> Option<&str> {
-        let (words, hash) = name.local().rsplit_once('-')?;
-        let is_generated = hash.len() == 8 && hash.bytes().all(|it| it.is_ascii_hexdigit());
-        words.split('-').next().filter(|_| is_generated)
+/// Each tag that a VM pulls has an image of its own, such as `web-1-2-0a1b2c3d`. Returns the words before the hash, or none for other names.
+fn generated_words(name: &Name) -> Vec<&str> {
+    let mut words = Vec::from_iter(name.local().split('-'));
+    let hash = words.pop().unwrap_or_default();
+    let is_date = hash.starts_with("20") && hash.bytes().all(|it| it.is_ascii_digit());
+    if hash.len() != 8 || is_date || !hash.bytes().all(|it| it.is_ascii_hexdigit()) {
+        words.clear();
     }
-    a == b || first_word(a).is_some_and(|word| first_word(b) == Some(word))
+    words
+}
+
+/// Generated names are a series if they are equal up to the first later word with a digit, which is taken for the tag.
+fn is_same_series(a: &Name, b: &Name) -> bool {
+    let [first, second] = [a, b].map(|name| {
+        let mut words = generated_words(name);
+        let tag = words
+            .iter()
+            .skip(1)
+            .position(|it| it.bytes().any(|byte| byte.is_ascii_digit()));
+        words.truncate(tag.map_or(words.len(), |at| at + 1));
+        words
+    });
+    a == b || !first.is_empty() && first == second
 }
 
 #[cfg(test)]
@@ -131,16 +151,22 @@ mod tests {
     fn a_pipeline_that_pulls_a_new_tag_each_time_never_meets_the_limit() {
         let mut state = State::default();
         import(&mut state, "kept", 1);
-        import(&mut state, "db-1-0123abcd", 2);
+        for (at, name) in (0..).zip(["web-api-1-0123abcd", "db-20270104", "db-20270105"]) {
+            import(&mut state, name, 2 + at);
+        }
         let deleted =
-            (3..1010).flat_map(|at| import(&mut state, &format!("web-{at}-0123abcd"), at));
-        assert_eq!(Vec::from_iter(deleted)[0], "web-3-0123abcd:1");
+            (5..1010).flat_map(|at| import(&mut state, &format!("web-{at}-0123abcd"), at));
+        assert_eq!(Vec::from_iter(deleted)[0], "web-5-0123abcd:1");
         assert_eq!(state.images().count(), CROWDED);
         let previous = |name: &str| Some(state.previous_image(&name.parse().unwrap())?.to_string());
         assert_eq!(previous("web-2-ffffffff").unwrap(), "web-1009-0123abcd:1");
         assert_eq!(
             previous("web-1000-0123abcd").unwrap(),
             "web-1000-0123abcd:1"
+        );
+        assert_eq!(
+            previous("web-api-2-ffffffff").unwrap(),
+            "web-api-1-0123abcd:1"
         );
         assert_eq!(previous("web"), None);
     }
