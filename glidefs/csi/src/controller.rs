@@ -20,13 +20,16 @@ const CAPABILITIES: [i32; 10] = [1, 2, 3, 5, 6, 7, 9, 11, 12, 13];
 pub(crate) struct Controller {
     api: Api,
     calls: Calls,
+    /// Nomad sends a volume's name without its namespace, and does not create a volume that it knows again.
+    is_under_nomad: bool,
 }
 
 impl Controller {
-    pub(crate) fn new(api: Api) -> Self {
+    pub(crate) fn new(api: Api, is_under_nomad: bool) -> Self {
         Self {
             api,
             calls: Calls::default(),
+            is_under_nomad,
         }
     }
 }
@@ -44,7 +47,11 @@ impl controller_server::Controller for Controller {
         let call = call.into_inner();
         let id = names::export(names::VOLUME, required(&call.name, "the name")?, 0);
         self.calls
-            .run("CreateVolume", id, volumes::create(self.api.clone(), call))
+            .run(
+                "CreateVolume",
+                id,
+                volumes::create(self.api.clone(), call, self.is_under_nomad),
+            )
             .await
     }
 

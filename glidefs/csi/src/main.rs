@@ -165,9 +165,9 @@ fn routes(arguments: &Arguments) -> anyhow::Result<Routes> {
     };
     let mut routes = Routes::new(IdentityServer::new(identity.clone()));
     if arguments.services != Services::Node {
-        routes = routes.add_service(ControllerServer::new(controller::Controller::new(
-            api.clone(),
-        )));
+        let controller =
+            controller::Controller::new(api.clone(), std::env::var_os("NOMAD_ALLOC_ID").is_some());
+        routes = routes.add_service(ControllerServer::new(controller));
     }
     if arguments.services != Services::Controller {
         let devices = node::Devices::adopt_all(&arguments.nbd, &arguments.records)?;

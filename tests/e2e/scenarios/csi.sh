@@ -19,6 +19,10 @@ check_lifecycle() {
         use 1 db "$EXT4" '"context": {"iopsMax": "5k"}'
     done
     refuses ALREADY_EXISTS create db 128 "$EXT4"
+    NOMAD_ALLOC_ID=1 glidefs-csi --services controller --endpoint "$WORK/nomad.sock" --node-id 192.0.2.254 &>>n0/logs/nomad.log &
+    eventually csi "unix:$WORK/nomad.sock" Probe
+    refuses 'another Nomad namespace' csi "unix:$WORK/nomad.sock" CreateVolume '{"name": "db", "capabilities": ['"$EXT4]}"
+    kill $!
     json_matches '.durability == "store"' api db/durability
     json_matches '.limits.iops_max == 5000' api db
     refuses 'in use on node 192.0.2.1' delete db

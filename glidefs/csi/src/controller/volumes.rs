@@ -10,7 +10,7 @@ use crate::proto::*;
 use crate::request::{self, Settings, Sizes, Use, signed};
 use crate::{Result, names};
 
-pub(super) async fn create(api: Api, call: NewVolume) -> Result<CreatedVolume> {
+pub(super) async fn create(api: Api, call: NewVolume, names_repeat: bool) -> Result<CreatedVolume> {
     let uses = call
         .capabilities
         .iter()
@@ -30,6 +30,11 @@ pub(super) async fn create(api: Api, call: NewVolume) -> Result<CreatedVolume> {
     }
     let source = call.origin.as_ref().map(source).transpose()?;
     let (id, found) = resolve(&api, names::VOLUME, &call.name).await?;
+    if names_repeat && found.is_some() {
+        return Err(Status::already_exists(format!(
+            "`{id}` exists, and may belong to another Nomad namespace; choose another name. If it is yours, use `nomad volume register` with that `external_id`"
+        )));
+    }
     let differs = |root: &RootDocument| {
         Status::already_exists(format!(
             "`{id}` exists with {} bytes and the source {}; choose another name",
