@@ -16,13 +16,13 @@ POSTGRES=$(dirname "$(printf '%s\n' /usr/lib/postgresql/*/bin/postgres | sort -V
 export LC_ALL=C PGDATA=$WORK/disk/postgres PGHOST=$WORK/disk/postgres
 
 postgres() { runuser -u postgres -- "$POSTGRES/$1" "${@:2}"; }
-signed() { curl -fsS --aws-sigv4 aws:amz:us-east-1:s3 -u "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "$@"; }
+signed() { curl -fsS --aws-sigv4 aws:amz:us-east-1:s3 -u "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' -H 'content-type: text/plain' "$@"; }
 metric() { curl -fsS http://127.0.0.1:8081/metrics | awk "/^glidefs_$1/ { sum += \$2 } END { print sum + 0 }"; }
 
 # plain_put_ms URL: the control, which is the median of 100 PUTs of 4 KiB on one connection.
 plain_put_ms() {
     head -c 4096 /dev/urandom >page
-    signed -H 'expect:' -X PUT --data-binary @page -w '%{time_total}\n' "$1/plain-[1-100]" | jq -s 'sort[50] * 1000'
+    signed -X PUT --data-binary @page -w '%{time_total}\n' "$1/plain-[1-100]" | jq -s 'sort[50] * 1000'
 }
 
 # Prints the PUTs to both buckets, and the writes of roots. The gateway has no counter, so there each batch counts as one.
@@ -39,7 +39,7 @@ measure() {
     start_glidefs 1 "$BUCKET/$row" "durability = '$2'
 shared = true
 ${3:-}"
-    glidefs_on 1 export create "$row" 2 >&2
+    glidefs_on 1 export create "$row" 2 >/dev/null
     [[ ! ${4:-} ]] || control=$(plain_put_ms "$4")
     for clients in 1 16; do
         before=$(counts)
@@ -57,7 +57,7 @@ ${3:-}"
     mkfs.ext4 -qF -E lazy_itable_init=0 "$device"
     mount "$device" disk
     install -d -o postgres "$PGDATA"
-    postgres initdb --no-sync >/dev/null
+    postgres initdb --no-sync --auth trust >/dev/null
     postgres pg_ctl start -l "$PGDATA/log" -o "-h '' -k $PGHOST" >/dev/null
     postgres pgbench --initialize --scale 4 --quiet 2>/dev/null
     postgres psql -qc CHECKPOINT

@@ -234,8 +234,9 @@ impl<W: World> Shard<W> {
             sync_options: Cell::default(),
             placed_root_format: Cell::new(0),
             replaying: Semaphore::new(crate::export::journal::REPLAYS_MAX),
+            journal_bucket: journal_store
+                .map(|it| JournalBucket::new(world.clone(), it, &journal.volumes_at)),
             journal,
-            journal_bucket: journal_store.map(|it| JournalBucket::new(world.clone(), it)),
             residency: Residency::default(),
             closing: Cell::new(false),
             keeps_maps_offline: Cell::new(false),

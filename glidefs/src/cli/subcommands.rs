@@ -107,7 +107,7 @@ pub(super) enum ExportCommand {
         #[command(flatten)]
         named: Named,
         /// Take over even if the owner has not released the export; the volume loses that owner's unpublished
-        /// writes
+        /// writes, except those in its journal
         #[arg(long, requires = "expected_epoch")]
         force: bool,
         /// Fail unless the volume is at this epoch, as shown by `export get`
@@ -122,7 +122,8 @@ pub(super) enum ExportCommand {
         /// Rollback protection: fail if the published sequence number is lower than this
         #[arg(long, value_name = "SEQ")]
         min_seq: Option<u64>,
-        /// Continue if the export's journal cannot be read, and lose the writes that only it had
+        /// Continue if the export's journal cannot be read, and lose the writes that only it had. Stop the old owner
+        /// first, or its later flushes are lost too
         #[arg(long)]
         without_journal: bool,
     },

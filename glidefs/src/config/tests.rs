@@ -556,7 +556,8 @@ fn the_defaults_that_the_template_shows_are_the_defaults() {
         .map(|line| match line.strip_prefix("# ") {
             Some(rest) if is_setting(rest) && !rest.contains(['$', ':']) => rest,
             Some(rest)
-                if rest.starts_with("address = ") || ["[scrub]", "[ceph]"].contains(&rest) =>
+                if rest.starts_with("address = ")
+                    || ["[scrub]", "[journal]", "[ceph]"].contains(&rest) =>
             {
                 rest
             }

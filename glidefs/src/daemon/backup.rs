@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use glidefs_volume::journal::JournalBucket;
 use glidefs_volume::{BackupOptions, BackupReport, Bucket, Keyslots, Metered};
 use world::World;
 use world::linux::LinuxWorld;
@@ -19,7 +20,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) fn back_up(
     source: &FullConfig,
     target: &FullConfig,
-    options: BackupOptions,
+    mut options: BackupOptions,
     json: bool,
 ) -> Result<ExitCode, Failure> {
     let runtime = edge()?;
@@ -28,6 +29,10 @@ pub(crate) fn back_up(
             .open(runtime.handle().clone())
             .map_err(Failure::unusable)
     };
+    options.sync_delay = source.nbd.sync_delay;
+    let journals = settings::StoreSettings::of_journal(source)
+        .map(|it| it.open_journal(runtime.handle().clone()));
+    let journals = journals.transpose().map_err(Failure::unusable)?;
     let (bucket, source, target) = (settings::bucket(source), open(source)?, open(target)?);
     let copy = |world: LinuxWorld| {
         Box::pin(async move {
@@ -46,7 +51,8 @@ pub(crate) fn back_up(
                     output::notice(format!("{} copied", bytes_text(report.copied_bytes)));
                 }
             };
-            Box::pin(bucket.back_up_as(&target, &options, &progress)).await
+            let journals = journals.map(|it| JournalBucket::new(world.clone(), it, "backup"));
+            Box::pin(bucket.back_up_with_journals(&target, &options, journals, &progress)).await
         })
     };
     let outcome = world::linux::run(linux(runtime.handle().clone()), copy);

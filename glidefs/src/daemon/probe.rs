@@ -197,7 +197,7 @@ async fn journal_bucket(
     store: Result<LinuxStore, String>,
 ) -> Result<String, Wrong> {
     let store = store.map_err(|error| Wrong::new(&error, Why::Lasts))?;
-    let latency = Box::pin(JournalBucket::new(world.clone(), store).probe()).await;
+    let latency = Box::pin(JournalBucket::new(world.clone(), store, "probe").probe()).await;
     let milliseconds = latency
         .map_err(|error| Wrong::new(&error, Why::Other))?
         .as_secs_f64()

@@ -105,6 +105,7 @@ pub(super) struct Publishing {
     journal: Option<RadosJournal>,
     pub(super) journal_bucket: Option<StoreSettings>,
     avoids_objects: bool,
+    volumes_at: String,
     durability: DurabilityLevel,
     pub(super) sync: SyncOptions,
 }
@@ -115,6 +116,16 @@ impl Publishing {
             journal: journal(config, edge),
             journal_bucket: StoreSettings::of_journal(config),
             avoids_objects: config.store_journal.is_disabled,
+            volumes_at: format!(
+                "{} {}",
+                config.storage.url,
+                config
+                    .storage
+                    .access
+                    .endpoint
+                    .as_deref()
+                    .unwrap_or_default()
+            ),
             durability: config.durability,
             sync: SyncOptions {
                 inlines: config.inline_small_syncs,
@@ -132,6 +143,7 @@ impl Publishing {
             config.default = DurabilityMode::Ceph;
         }
         config.avoids_objects = self.avoids_objects;
+        config.volumes_at.clone_from(&self.volumes_at);
         config.defaults_to_store = self.durability == DurabilityLevel::Store;
         config
     }

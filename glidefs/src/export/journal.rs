@@ -34,7 +34,7 @@ use super::Export;
 use super::context::ShardContext;
 use crate::control::{DurabilityLevel, DurabilityStatus};
 pub(crate) use takeover::check_journal;
-pub(super) use takeover::{check_access, recover, store_session};
+pub(super) use takeover::{check_access, is_log_behind, recover, store_session};
 
 /// Each replay holds one journal in memory. Further takeovers wait.
 pub(crate) const REPLAYS_MAX: usize = 2;
@@ -61,6 +61,8 @@ pub struct JournalConfig {
     pub defaults_to_store: bool,
     /// With `store` durability, every flush waits for a publish, so that releases before 0.5.0 can take over.
     pub avoids_objects: bool,
+    /// The URL and endpoint of the volumes' store, which keep its journals apart from those of a copy.
+    pub volumes_at: String,
     /// Planted bug for the simulation to find, breaking rule 32: a takeover replays without fencing.
     #[cfg(feature = "planted")]
     pub skips_fence: bool,

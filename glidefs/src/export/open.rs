@@ -287,7 +287,25 @@ impl<W: World> ShardContext<W> {
             return self.create(name, *size_bytes).await;
         }
         self.strand(&members, &plans).await?;
-        let (joint, records) = join(plans).map_err(|unfit| unfit_text(&members, unfit))?;
+        let (mut joint, records) = join(plans).map_err(|unfit| unfit_text(&members, unfit))?;
+        // Others find this server by the root's host, which only a take changes.
+        if root.owner.is_some_and(|it| it.host != self.owner.host) {
+            joint = joint.max(Joint::Take);
+        }
+        if joint <= Joint::Take && Box::pin(journal::is_log_behind(self, &members)).await {
+            tracing::warn!(
+                export = name,
+                "the cache has lost flushed writes; replaying the journal"
+            );
+            for local in members
+                .volumes()
+                .iter()
+                .filter_map(|it| self.local_of(&it.root()))
+            {
+                self.forget(&local).await?;
+            }
+            return Ok(Attempted::Raced);
+        }
         if !matches!(joint, Joint::Take) {
             let loaded = Box::pin(members.load_maps()).await;
             loaded.map_err(|error| unavailable(name, &error))?;

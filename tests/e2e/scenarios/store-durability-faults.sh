@@ -255,14 +255,12 @@ check_fork_chain() {
 # An incremental backup has the inline data from both sides of a key renewal, and flushes to the restored copy are durable.
 check_restored_backup() {
     local SETTINGS=$SETTINGS
-    [[ $MODE == inline ]] || SETTINGS='sync_delay_ms = 500'
+    [[ $MODE == inline ]] || SETTINGS='sync_delay_ms = 5000'
     begin
     nbd 1 db 'commit(0, 2)'
-    publish db
     glidefs backup -c g1/glidefs.toml "$BUCKET/backup-copy"
     glidefs key renew-data db -c g1/glidefs.toml
     nbd 1 db 'commit(2, 4)'
-    publish db
     lacks_segments db
     glidefs backup -c g1/glidefs.toml "$BUCKET/backup-copy"
     PREFIX=backup-copy

@@ -93,6 +93,24 @@ endpoint = '$fast'"
     S3_ENDPOINT=$fast s3_set careless=0
     ROUNDS=${ROUNDS:-2} kill_rounds ledger interrupt "$fast" ledger
 
+    step 'a drill on a backup copy leaves the journal alone, and a restored cache gets its writes back'
+    glidefs backup -c g1/glidefs.toml "$BUCKET/drill"
+    nbd 1 ledger 'h.pwrite(page(3), 0); h.flush()'
+    eventually is_journaling 1 ledger
+    start_glidefs 2 "$BUCKET/drill" "$SETTINGS"
+    nbd 2 ledger 'h.pwrite(page(9), 0); h.flush()'
+    eventually is_journaling 2 ledger
+    glidefs_on 2 export detach ledger
+    destroy 2
+    kill -STOP "$(<g1/pid)"
+    cp -a g1/cache old-cache
+    kill -CONT "$(<g1/pid)"
+    nbd 1 ledger 'h.pwrite(page(4), 0); h.flush()'
+    destroy 1
+    mv old-cache g1/cache
+    start_glidefs 1 "$BUCKET/volumes" "$SETTINGS"
+    nbd 1 ledger 'assert h.pread(4096, 0) == page(4)'
+
     step 'a node without the bucket takes over only on request'
     nbd 1 ledger 'h.pwrite(page(1), 0); h.flush()'
     eventually is_journaling 1 ledger

@@ -51,7 +51,8 @@ impl Node {
         let mut config = ShardConfig::new(CacheConfig::new("/cache", 256 << 20), bucket, name);
         config.exports.create_bytes = Some(64 << 20);
         config.exports.sync.delay = Duration::from_secs(2);
-        let host = sim.host(name);
+        // `HOST/ALIAS` is that host under another name.
+        let host = sim.host(name.split('/').next().unwrap());
         let world = sim.process(host);
         let shard = Rc::new(
             Box::pin(Shard::open_with_journal_bucket(

@@ -53,7 +53,7 @@ pub struct Codec {
 }
 
 impl Codec {
-    pub(super) fn new(session: [u8; 16], prefix_key: Option<&Secret>) -> Self {
+    pub(crate) fn new(session: [u8; 16], prefix_key: Option<&Secret>) -> Self {
         Self {
             session,
             key: prefix_key.map(|key| key.derive(&session, b"glidefs 1 journal").sealing()),

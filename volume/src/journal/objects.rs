@@ -17,7 +17,7 @@ use world::{Store as _, StoreError, StoreErrorKind, World};
 use super::StoreSession;
 use crate::store::metered::Metered;
 use crate::store::retry;
-use crate::{Volume, VolumeError};
+use crate::{Bucket, Volume, VolumeError};
 
 /// The batches that a writer may have sent, counted from its first unconfirmed one. Part of the stored format.
 pub const IN_FLIGHT_MAX: usize = 8;
@@ -28,13 +28,17 @@ const MARKER: &str = "session";
 const REQUESTS_MAX: usize = 32;
 /// A batch that is not stored after this time fails.
 const APPEND_TIME_MAX: Duration = Duration::from_secs(30);
-const LISTED_MAX: usize = 10_000;
+/// Twice the batches of a full journal.
+const LISTED_MAX: usize = 1 << 17;
+const TAG_BYTES: usize = 4;
 
 /// The prefix that holds journals: the volumes' own, or one in another bucket.
 #[derive(Clone, Debug)]
 pub struct JournalBucket<W: World> {
     world: W,
     store: Metered<W>,
+    /// In another bucket, this starts the ID of each session of our store. A copy of the store has the same volume IDs.
+    tag: Option<[u8; TAG_BYTES]>,
 }
 
 /// The objects of one session.
@@ -53,20 +57,39 @@ enum Slot {
 
 impl<W: World> Volume<W> {
     pub fn journal_bucket(&self) -> JournalBucket<W> {
-        let bucket = &self.inner.bucket;
+        self.inner.bucket.journal_bucket()
+    }
+}
+
+impl<W: World> Bucket<W> {
+    pub(crate) fn journal_bucket(&self) -> JournalBucket<W> {
         JournalBucket {
-            world: bucket.world().clone(),
-            store: bucket.store().clone(),
+            world: self.world().clone(),
+            store: self.store().clone(),
+            tag: None,
         }
     }
 }
 
 impl<W: World> JournalBucket<W> {
-    pub fn new(world: W, store: W::Store) -> Self {
+    /// `volumes_at` is the address of the store whose journals it holds.
+    pub fn new(world: W, store: W::Store, volumes_at: &str) -> Self {
         Self {
+            tag: blake3::hash(volumes_at.as_bytes())
+                .as_bytes()
+                .first_chunk()
+                .copied(),
             store: Metered::new(world.clone(), store),
             world,
         }
+    }
+
+    pub fn new_session(&self, epoch: u64) -> StoreSession {
+        let mut id = self.world.random_id();
+        if let Some(tag) = self.tag {
+            id[..TAG_BYTES].copy_from_slice(&tag);
+        }
+        StoreSession::new(id, epoch, self.tag.is_some())
     }
 
     /// A group's journal belongs to its lowest volume ID.
@@ -80,8 +103,7 @@ impl<W: World> JournalBucket<W> {
 
     /// Checks that the bucket can hold a journal, and returns the median time of a small write.
     pub async fn probe(&self) -> Result<Duration, VolumeError> {
-        let [volume, id] = [(); 2].map(|()| self.world.random_id());
-        let journal = self.journal(Id(volume), StoreSession::new(id, 0, true));
+        let journal = self.journal(Id(self.world.random_id()), self.new_session(0));
         let measured = async {
             journal.begin().await?;
             let mut times = Vec::new();
@@ -127,7 +149,7 @@ impl<W: World> StoreJournal<W> {
             Slot::Batch(_) => Ok(()),
             Slot::Missing | Slot::Fence => Err(VolumeError::damaged(
                 &self.marker(),
-                "it is missing, so the journal was deleted or is in another bucket",
+                "it is missing, so `journal.url` differs from the previous owner's, or the journal was deleted",
             )),
         }
     }
@@ -170,6 +192,11 @@ impl<W: World> StoreJournal<W> {
         .await
     }
 
+    /// For messages: the key of a batch that [`Self::read`] has returned.
+    pub fn key_of_read(&self, index: usize) -> String {
+        self.key(u64::from(self.session.first) + index as u64)
+    }
+
     /// Returns the batches that the root does not cover. With `fences`, the writer can never acknowledge another.
     pub async fn read(&self, fences: bool) -> Result<Vec<Bytes>, VolumeError> {
         let (first, mut batches) = (u64::from(self.session.first), Vec::new());
@@ -202,10 +229,31 @@ impl<W: World> StoreJournal<W> {
         }
     }
 
-    /// Deletes the batches of this volume's sessions up to this epoch. The published root must name none of them, except this
+    /// The batch with the highest number, even if an earlier one is missing.
+    pub async fn last_batch(&self) -> Result<Option<Bytes>, StoreError> {
+        let Some(number) = self.last_number().await? else {
+            return Ok(None);
+        };
+        Ok(match self.get(&self.key(number)).await? {
+            Slot::Batch(batch) => Some(batch),
+            Slot::Missing | Slot::Fence => None,
+        })
+    }
+
+    async fn last_number(&self) -> Result<Option<u64>, StoreError> {
+        let (JournalBucket { world, store, .. }, directory) = (&self.bucket, self.directory());
+        let listed = retry::list(world, store, &directory, None, LISTED_MAX).await?;
+        let batches = listed.iter().filter(|it| it.size != FENCE.len() as u64);
+        Ok(batches
+            .filter_map(|it| u64::from_str_radix(it.key.strip_prefix(&directory)?, 16).ok())
+            .max())
+    }
+
+    /// Deletes the batches of this store's sessions of the volume, up to this epoch. The published root must name none of them, except this
     /// one if it is kept. The listing may be in any order.
     pub async fn collect(&self, keeps_this: bool) -> Result<(), StoreError> {
-        let JournalBucket { world, store } = &self.bucket;
+        let JournalBucket { world, store, tag } = &self.bucket;
+        let tag = String::from_iter(tag.iter().flatten().map(|byte| format!("{byte:02x}")));
         let (prefix, own) = (format!("{JOURNALS}{}/", self.volume), self.directory());
         loop {
             let listed = retry::list(world, store, &prefix, None, LISTED_MAX).await?;
@@ -213,6 +261,9 @@ impl<W: World> StoreJournal<W> {
                 let epoch = key.get(prefix.len()..prefix.len() + 16);
                 let epoch = epoch.and_then(|hex| u64::from_str_radix(hex, 16).ok());
                 epoch.is_some_and(|it| it <= self.session.epoch)
+                    && key
+                        .get(prefix.len() + 17..)
+                        .is_some_and(|id| id.starts_with(&tag))
                     && !(keeps_this && key.starts_with(&own))
             };
             let garbage = listed
@@ -226,10 +277,9 @@ impl<W: World> StoreJournal<W> {
         }
     }
 
-    /// A writer sends the batch that far beyond the end only after it has confirmed the one at the end.
+    /// A writer sends a batch that far beyond the end only after it has confirmed the one at the end.
     async fn check_end(&self, end: u64, is_fenced: bool) -> Result<(), VolumeError> {
-        if is_fenced && let Slot::Batch(_) = self.get(&self.key(end + IN_FLIGHT_MAX as u64)).await?
-        {
+        if is_fenced && self.last_number().await? >= Some(end + IN_FLIGHT_MAX as u64) {
             return Err(VolumeError::damaged(
                 &self.key(end),
                 "it is missing, but later batches exist",

@@ -10,6 +10,7 @@
 //! in the copy is whole. The source is only read, unless its collector deletes an object of the root being copied. The
 //! next attempt then pins its root.
 
+mod journals;
 mod objects;
 mod retention;
 mod roots;
@@ -32,6 +33,7 @@ use crate::format::name::{KEYRING, VOLUMES, VolumeName};
 use crate::format::pin;
 use crate::format::root::{Home, Root, State};
 use crate::group::{self, GROUPS};
+use crate::journal::JournalBucket;
 use crate::{Bucket, ReadPin, VolumeError};
 use objects::Inventory;
 use roots::{CopiedRoots, marked, released};
@@ -65,12 +67,17 @@ pub struct BackupOptions {
     pub keep_deleted: Option<Duration>,
     /// Reads the whole copy, and replaces the objects that are damaged. Otherwise only their sizes are compared.
     pub verifies_copy: bool,
+    /// That of the servers. The backup waits a minute longer for the writes in a journal to be published.
+    pub sync_delay: Duration,
 }
 
 struct Backup<'a, W: World, T> {
     source: &'a Bucket<W>,
     target: &'a T,
     options: &'a BackupOptions,
+    /// The bucket of `journal.url`.
+    journals: Option<JournalBucket<W>>,
+    flushed: RefCell<BTreeMap<String, journals::Flushed>>,
     objects: RefCell<Inventory>,
     roots: CopiedRoots,
     retention: RefCell<retention::Retention>,
@@ -115,6 +122,17 @@ impl<W: World> Bucket<W> {
         options: &BackupOptions,
         progress: &dyn Fn(&BackupReport),
     ) -> Result<BackupReport, VolumeError> {
+        Box::pin(self.back_up_with_journals(target, options, None, progress)).await
+    }
+
+    /// Like [`Self::back_up_as`], for servers that have their journals in another bucket.
+    pub async fn back_up_with_journals(
+        &self,
+        target: &impl Store,
+        options: &BackupOptions,
+        journals: Option<JournalBucket<W>>,
+        progress: &dyn Fn(&BackupReport),
+    ) -> Result<BackupReport, VolumeError> {
         for prefix in &options.prefixes {
             check_foreign(prefix)?;
         }
@@ -122,6 +140,8 @@ impl<W: World> Bucket<W> {
             source: self,
             target,
             options,
+            journals,
+            flushed: RefCell::default(),
             objects: RefCell::default(),
             roots: CopiedRoots::default(),
             retention: RefCell::default(),
@@ -169,7 +189,9 @@ impl<W: World, T: Store> Backup<'_, W, T> {
     ) -> Option<(String, VolumeName)> {
         let opened = async {
             let stored = Box::pin(self.source.read_root(&name)).await?;
-            let root = stored.ok_or_else(|| vanished(&name))?.root;
+            let stored = Box::new(stored.ok_or_else(|| vanished(&name))?);
+            Box::pin(self.note_flushed(&name, &stored)).await;
+            let root = stored.root;
             Ok((Reader::of(self.source, &root)?, root.state, root.group))
         };
         match opened.await {
@@ -221,6 +243,7 @@ impl<W: World, T: Store> Backup<'_, W, T> {
         name: &VolumeName,
         pins: &mut Vec<ReadPin<W>>,
     ) -> Result<Vec<Root>, VolumeError> {
+        Box::pin(self.await_flushed(name)).await?;
         let mut suspects = BTreeSet::new();
         for attempt in 0..ATTEMPTS_MAX {
             let stored = Box::pin(self.source.read_root(name)).await?;

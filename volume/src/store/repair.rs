@@ -237,6 +237,11 @@ impl<W: World> Repair<W> {
             return Err(error);
         }
         let durability = self.source.durability_setting();
+        if durability != durability.map(crate::journal::DurabilitySetting::without_session) {
+            tracing::warn!(
+                "the copy lacks any flushed writes that are only in the source's journal; to include them, drain or take over the source first"
+            );
+        }
         target.stage_durability_setting(
             durability.map(crate::journal::DurabilitySetting::without_session),
         );

@@ -8,12 +8,15 @@ use glidefs_volume::journal::{
 };
 use glidefs_volume::{Members, Volume};
 use world::World;
+use world::race::{First, race};
 
 use super::{nonce, object_names, pool_id, store, store_journal};
 use crate::control::DurabilityLevel;
 use crate::export::context::ShardContext;
-use crate::export::open::decide::Records;
+use crate::export::open::decide::{Records, is_forgotten};
 use crate::export::open::options::IfJournalLost;
+
+const LOG_CHECK_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(2);
 
 pub(super) fn session<W: World>(volumes: &[Volume<W>]) -> Option<Session> {
     volumes
@@ -54,17 +57,57 @@ async fn read_objects<W: World>(
     fences: bool,
 ) -> Result<Vec<Entry>, String> {
     let mut entries = Vec::new();
-    for batch in Box::pin(objects.read(fences))
-        .await
+    let batches = Box::pin(objects.read(fences)).await;
+    for (index, batch) in batches
         .map_err(|error| error.to_string())?
+        .iter()
+        .enumerate()
     {
-        let decoded = codec.decode(&batch)?;
-        if decoded.is_empty() {
-            return Err("a batch is damaged".to_owned());
-        }
-        entries.extend(decoded);
+        let decoded = codec.decode(batch).ok().filter(|it| !it.is_empty());
+        entries.extend(
+            decoded.ok_or_else(|| format!("object `{}` is damaged", objects.key_of_read(index)))?,
+        );
     }
     Ok(entries)
+}
+
+/// Whether this node's own journal has writes that its log lacks, as after a restore of the cache directory. False if the journal's
+/// bucket does not tell in time, because a restart must not depend on it.
+pub(in crate::export) async fn is_log_behind<W: World>(
+    context: &ShardContext<W>,
+    members: &Members<W>,
+) -> bool {
+    let mut roots = Vec::from_iter(members.volumes().iter().map(Volume::root));
+    roots.sort_by_key(|it| it.volume);
+    let lasts = Vec::from_iter(roots.iter().map(|it| {
+        Some(
+            context
+                .cache
+                .volume(it.volume)?
+                .state()
+                .filter(|it| !is_forgotten(it))?
+                .last,
+        )
+    }));
+    let is_ours = roots[0]
+        .owner
+        .as_ref()
+        .is_some_and(|it| it.cache == context.owner.cache);
+    let is_known = lasts.iter().any(Option::is_some);
+    let check = async {
+        let session = store_session(members.volumes()).filter(|_| is_ours && is_known)?;
+        let objects = store_journal(context, lead(members), session).ok()?;
+        let batch = objects.last_batch().await.ok()??;
+        let entry = lead(members)
+            .store_journal_codec(session)
+            .decode(&batch)
+            .ok()?
+            .pop()?;
+        let member = usize::from(entry.member);
+        Some(entry.seq > roots.get(member)?.cut && Some(entry.seq) > lasts[member])
+    };
+    let checked = race(Box::pin(check), context.world.sleep(LOG_CHECK_TIME_MAX)).await;
+    matches!(checked, First::Left(Some(true)))
 }
 
 /// Refuses a volume whose journal this node cannot use, before its owner is fenced for nothing. Returns the argument for

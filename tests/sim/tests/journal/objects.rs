@@ -146,10 +146,10 @@ fn a_takeover_overtakes_a_writer_that_never_pauses() {
 
 #[test]
 fn a_takeover_without_the_whole_journal_needs_consent() {
-    for damage in ["no url", "emptied", "flipped", "gap"] {
+    for damage in ["no url", "emptied", "flipped", "gap", "long gap"] {
         simulate(2, async move |sim, _| {
             let (owner, data) = journaling(&sim).await;
-            for byte in 3..13 {
+            for byte in 3..16 {
                 data.write(0, vec![byte; 512].into(), Fua::Yes)
                     .await
                     .unwrap();
@@ -163,6 +163,7 @@ fn a_takeover_without_the_whole_journal_needs_consent() {
                         sim.corrupt(first, &world::sim::Corruption::FlipBit { at: 90, bit: 1 })
                     );
                 }
+                "long gap" => assert!(batches(&sim)[..10].iter().all(|key| sim.delete_object(key))),
                 "gap" => assert!(sim.delete_object(first)),
                 _ => {}
             }
@@ -255,6 +256,22 @@ fn bulk_writes_bypass_the_journal_and_later_flushes_still_hold() {
             assert!(found[..512] == [5; 512] && found[512..].iter().all(|it| *it == 3));
         });
     }
+}
+
+#[test]
+fn a_restart_under_another_host_name_keeps_the_writes_and_records_the_name() {
+    simulate(1, async |sim, _| {
+        let (owner, data) = journaling(&sim).await;
+        data.write(0, vec![3; 512].into(), Fua::No).await.unwrap();
+        sim.crash(owner.host, Crash::Process);
+        let renamed = node(&sim, "owner/new").await;
+        assert_eq!(first_byte(&renamed).await, 3);
+        let root = |reply| Request::Placement(PlacementRequest::Root("data".to_owned(), reply));
+        assert_eq!(
+            renamed.control.ask(root).await.unwrap().owner_host.unwrap(),
+            "owner/new"
+        );
+    });
 }
 
 #[test]

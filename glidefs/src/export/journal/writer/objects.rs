@@ -17,7 +17,7 @@ use blockcache::Seq;
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use futures_util::stream::{FuturesOrdered, FuturesUnordered, Stream, StreamExt as _};
 use glidefs_volume::journal::{
-    Codec, DurabilitySetting, FORMAT_JOURNAL, IN_FLIGHT_MAX, StoreJournal, StoreSession,
+    Codec, DurabilitySetting, FORMAT_JOURNAL, IN_FLIGHT_MAX, StoreJournal,
 };
 use world::race::{First, race};
 use world::{StoreError, World};
@@ -106,7 +106,7 @@ impl Progress {
 /// The requests of a session.
 struct Requests<'a> {
     /// Each yields its batch and its latency, in the order of their numbers.
-    appends: FuturesOrdered<LocalBoxFuture<'a, Result<(Batch, Duration), StoreError>>>,
+    appends: FuturesOrdered<LocalBoxFuture<'a, Result<(Batch, Duration), String>>>,
     /// After a failure, the cleanup at the end of the session deletes the object.
     deletes: FuturesUnordered<LocalBoxFuture<'a, Result<(), StoreError>>>,
     next_append: u32,
@@ -128,9 +128,10 @@ impl<W: World> Writer<W> {
         let Some(volume) = self.lead().frames().volume().filter(|_| self.may_journal()) else {
             return Ok(());
         };
-        let (world, is_separate) = (&self.context.world, self.context.journal_bucket.is_some());
-        let session = StoreSession::new(world.random_id(), volume.root().epoch.0, is_separate);
-        let (objects, began) = (store_journal(&self.context, &volume, session)?, world.now());
+        let (world, bucket) = (&self.context.world, self.context.journal_bucket.clone());
+        let bucket = bucket.unwrap_or_else(|| volume.journal_bucket());
+        let session = bucket.new_session(volume.root().epoch.0);
+        let (objects, began) = (bucket.journal(volume.root().volume, session), world.now());
         self.leftovers = Some(objects.clone());
         let begun = race(
             Box::pin(objects.begin()),
@@ -217,7 +218,7 @@ impl<W: World> Writer<W> {
             }
             let background = pin!(race(next_of(&mut requests.deletes), self.next_event()));
             if let First::Left(appended) = race(next_of(&mut requests.appends), background).await {
-                let (batch, latency) = appended.map_err(|error| error.to_string())?;
+                let (batch, latency) = appended?;
                 requests.latency = (7 * requests.latency + latency.min(4 * requests.latency)) / 8;
                 self.confirm(batch);
             }
@@ -277,7 +278,12 @@ impl<W: World> Writer<W> {
             world.now(),
         );
         requests.appends.push_back(Box::pin(async move {
-            objects.append(number, encoded, patience).await?;
+            // The journal is then never ahead of an intact log, so a restart can tell one that has lost writes.
+            for local in self.exports.iter().filter_map(|it| it.local()) {
+                local.flush().await.map_err(|error| error.to_string())?;
+            }
+            let appended = objects.append(number, encoded, patience).await;
+            appended.map_err(|error| error.to_string())?;
             Ok((batch, world.now() - began))
         }));
         requests.next_append += 1;
@@ -321,7 +327,7 @@ impl<W: World> Writer<W> {
 
     pub(super) async fn delete_objects(&self, objects: &StoreJournal<W>) {
         if let Err(error) = objects.collect(false).await {
-            tracing::info!(export = self.lead().name(), %error, "cannot delete the unused journal; the next one does that");
+            tracing::warn!(export = self.lead().name(), %error, "cannot delete the unused journal; its objects stay until the volume's next one");
         }
     }
 }
