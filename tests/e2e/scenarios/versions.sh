@@ -40,6 +40,7 @@ check_disk() {
 
 check_imports() {
     local version changed stored received
+    # shellcheck disable=SC2119 # Only busybox.
     add_programs
     for version in $(seq "$VERSIONS"); do
         changed=$(write_version rootfs/app "$version")
