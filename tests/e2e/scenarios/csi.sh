@@ -9,6 +9,8 @@
 
 # start_writer N FILE
 start_writer() { node "$1" "sh -c '$WRITER' writer $2 >/run/writer 2>&1 & echo \$! >/run/writer.pid"; }
+# stop_writer N: its last `sync` keeps the file open until the flush ends.
+stop_writer() { signal "$1" KILL writer && eventually node "$1" '! grep -qsx sync /proc/[0-9]*/comm'; }
 writer() { node "$1" 'tail -n 1 /run/writer'; }
 
 check_lifecycle() {
@@ -44,7 +46,7 @@ check_lifecycle() {
     has_mib 1 db 200
     records=$(writer 1)
     json_matches .snapshot.ready snapshot db first
-    signal 1 KILL writer
+    stop_writer 1
     for _ in 1 2; do leave 1 db; done
     json_matches '.owner_host == null' api db/root
     for _ in 1 2; do delete db; done
@@ -101,7 +103,7 @@ check_adoption() {
         json_matches ".adopted and .device == \"$device\"" start_device "$command"
         start_server 1
         advances writer 1
-        signal 1 KILL writer
+        stop_writer 1
         node 1 "umount /mnt; e2fsck -fn $device >/dev/null"
 
         step 'but not after another node has written'
