@@ -4,6 +4,7 @@ mod devices;
 mod filesystem;
 mod format;
 mod health;
+mod holders;
 mod mounts;
 mod publish;
 mod stage;

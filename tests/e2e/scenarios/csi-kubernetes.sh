@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A real kubelet runs the Helm chart's node pod from the container image, and mounts a filesystem and a block volume. A writing
-# pod sees no error while the plugin and the server are killed and replaced.
+# Two real kubelets run the Helm chart's node pod from the container image, and mount a filesystem and a block volume. A writing
+# pod sees no error while the plugin and the server are killed and replaced, and keeps its records through a drain and a power loss.
 #
 # No package has the sidecars, so the chart's controller is only validated. The scenario calls a native one in their place.
 # shellcheck disable=SC2016 # The guests expand these variables.
@@ -13,7 +13,7 @@ IS_READY='any(.status.conditions[]; .type == "Ready" and .status == "True")'
 
 get() { kubectl get -o json "$@"; }
 apply() { kubectl apply -f -; }
-driver() { get pods -n kube-system -l app.kubernetes.io/component=node | jq -e '.items[0]'; }
+driver() { get pods -n kube-system -l app.kubernetes.io/component=node --field-selector spec.nodeName=n1 | jq -e '.items[0]'; }
 output() { kubectl logs writer -c main; }
 
 start_control_plane() {
@@ -58,7 +58,7 @@ export GOGC=400 GODEBUG=asyncpreemptoff=1
 containerd -c /opt/containerd.toml --log-level warn &
 until [ -S /run/containerd/containerd.sock ]; do sleep 1; done
 for image in box glidefs; do ctr -n k8s.io images import --base-name localhost/$image /$image.tar; done
-exec kubelet --config /opt/kubelet.yaml --kubeconfig /opt/kubeconfig --node-ip 192.0.2.$N
+exec kubelet --config /opt/kubelet.yaml --kubeconfig /opt/kubeconfig --node-ip 192.0.2.$N --housekeeping-interval 60s
 END
     boot 1 "$NODES/root.img"
 }
@@ -91,15 +91,38 @@ claim() {
 END
 }
 
-# Attaches both volumes, as the attacher would.
-attach() {
-    local name volume
-    eventually json_matches '.items | length == 2' get volumeattachments
-    get volumeattachments | jq -r '.items[] | "\(.metadata.name) \(.spec.source.persistentVolumeName)"' | while read -r name volume; do
-        controller ControllerPublishVolume '{"volume_id": "csi-'"$volume"'", "node_id": "192.0.2.1", "capability": {"block": {}, "access": {"mode": 7}}}'
-        kubectl patch volumeattachment "$name" --subresource status --type merge -p '{"status": {"attached": true}}'
-    done
+# Does the attacher's work, once for each attachment that needs it.
+reconcile_attachments() {
+    local name volume node is_deleted request context
+    while read -r name volume node is_deleted; do
+        request='{"volume_id": "csi-'"$volume"'", "node_id": "192.0.2.'"${node#n}"'"'
+        if [[ $is_deleted == true ]]; then
+            controller ControllerUnpublishVolume "$request}" &&
+                kubectl patch volumeattachment "$name" --type merge -p '{"metadata": {"finalizers": null}}'
+        else
+            kubectl patch volumeattachment "$name" --type merge -p '{"metadata": {"finalizers": ["test/attacher"]}}' &&
+                context=$(controller ControllerPublishVolume "$request"', "capability": {"block": {}, "access": {"mode": 7}}}' | jq -ce .publish_context) &&
+                kubectl patch volumeattachment "$name" --subresource status --type merge -p '{"status": {"attached": true, "attachmentMetadata": '"$context}}"
+        fi
+    done < <(get volumeattachments | jq -r '.items[] | (.metadata.deletionTimestamp != null) as $is_deleted | select($is_deleted or (.status.attached | not)) |
+        "\(.metadata.name) \(.spec.source.persistentVolumeName) \(.spec.nodeName) \($is_deleted)"')
 }
+
+# start_writer NODE: its first output proves that both volumes are there.
+start_writer() {
+    jq -n --arg writer "$WRITER" --arg node "$1" '{apiVersion: "v1", kind: "Pod", metadata: {name: "writer"}, spec: {
+        hostNetwork: true, restartPolicy: "Never", terminationGracePeriodSeconds: 1, automountServiceAccountToken: false,
+        nodeSelector: {"kubernetes.io/hostname": $node},
+        securityContext: {fsGroup: 2000}, volumes: [("files", "raw") | {name: ., persistentVolumeClaim: {claimName: .}}],
+        initContainers: [{name: "raw", image: "localhost/box:1", command: ["sh", "-c", "echo raw | dd of=/dev/raw conv=fsync"],
+            volumeDevices: [{name: "raw", devicePath: "/dev/raw"}]}],
+        containers: [{name: "main", image: "localhost/box:1", command: ["sh", "-c", $writer, "writer", "/data/records"],
+            securityContext: {runAsUser: 1000}, volumeMounts: [{name: "files", mountPath: "/data"}]}]}}' | apply
+    advances output
+}
+
+# continues_after COUNT: the writer found at least that many records.
+continues_after() { output | jq -se ".[0] > $1"; }
 
 exec >commands.log
 "$SOURCE/packaging/helm/check.sh"
@@ -120,15 +143,8 @@ kubectl apply --dry-run=server -f "$SOURCE/packaging/helm/example.yaml"
 step 'an unprivileged pod writes to a filesystem and to a block volume'
 claim files Filesystem
 claim raw Block
-jq -n --arg writer "$WRITER" '{apiVersion: "v1", kind: "Pod", metadata: {name: "writer"}, spec: {
-    hostNetwork: true, restartPolicy: "Never", terminationGracePeriodSeconds: 1, automountServiceAccountToken: false,
-    securityContext: {fsGroup: 2000}, volumes: [("files", "raw") | {name: ., persistentVolumeClaim: {claimName: .}}],
-    initContainers: [{name: "raw", image: "localhost/box:1", command: ["sh", "-c", "echo raw | dd of=/dev/raw conv=fsync"],
-        volumeDevices: [{name: "raw", devicePath: "/dev/raw"}]}],
-    containers: [{name: "main", image: "localhost/box:1", command: ["sh", "-c", $writer, "writer", "/data/records"],
-        securityContext: {runAsUser: 1000}, volumeMounts: [{name: "files", mountPath: "/data"}]}]}}' | apply
-attach
-advances output
+(for _ in $(seq 900); do reconcile_attachments || true; sleep 2; done) &>n0/logs/attacher.log &
+start_writer n1
 
 step 'it sees no error while the plugin and the server are killed, and then replaced'
 node 1 'kill -KILL $(pidof glidefs glidefs-csi)'
@@ -139,6 +155,23 @@ install_chart 2GiB
 eventually json_matches ".metadata.name != \"$pod\" and $IS_READY" driver
 advances output
 json_matches ".data.token == \"$token\"" get secret -n kube-system glidefs-api
+
+step 'a drain moves it to a second node'
+boot 2 "$NODES/root.img"
+eventually json_matches '.spec.drivers[0].name == "glidefs.csi"' get csinode n2
+records=$(output | tail -n 1)
+kubectl drain n1 --ignore-daemonsets --force --timeout "${PATIENCE}s"
+start_writer n2
+continues_after "$records"
+kubectl uncordon n1
+
+step 'that node loses power, and gets the out-of-service taint'
+records=$(output | tail -n 1)
+destroy 2
+kubectl taint node n2 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute
+eventually refuses NotFound get pod writer
+start_writer n1
+continues_after "$records"
 
 step 'deleting the pod releases the volumes with all their data'
 records=$(output | tail -n 1)

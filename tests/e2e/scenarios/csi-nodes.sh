@@ -42,7 +42,7 @@ exec socat TCP-LISTEN:23,fork EXEC:sh,stderr
 END
         cp "$(command -v busybox)" files/
         printf '%s\n' '#!/busybox sh' '/busybox mount -t devtmpfs dev /dev' >initramfs/init
-        for module in failover net_failover virtio_net virtio_blk virtio-rng crc32c_generic libcrc32c xfs overlay loop nbd ublk_drv; do
+        for module in failover net_failover virtio_net virtio_blk virtio-rng crc32c_generic libcrc32c xfs overlay loop dm-mod nbd ublk_drv; do
             find "$KERNEL/modules" -name "$module.ko" -exec cp {} initramfs \;
             [[ ! -e initramfs/$module.ko ]] || echo "/busybox insmod /$module.ko" >>initramfs/init
         done

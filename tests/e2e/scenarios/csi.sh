@@ -80,6 +80,16 @@ check_neighbours() {
     unstage 1 shared
     prints 0 devices 1
     detach 1 shared
+
+    step 'a block volume on which the host has stacked device-mapper devices'
+    create stacked 64 "$BLOCK"
+    attach 1 stacked "$BLOCK"
+    stage 1 stacked "$BLOCK"
+    node 1 'dmsetup create lower --noudevsync --table "0 2048 linear /staging/stacked/device 0"
+        dmsetup create upper --noudevsync --table "0 1024 linear /dev/dm-0 0"'
+    unstage 1 stacked
+    prints 0 devices 1
+    detach 1 stacked
 }
 
 # start_device COMMAND: runs `glidefs attach` or `glidefs ublk`, and prints its JSON.

@@ -75,6 +75,7 @@ impl Devices {
     /// Writes back the device's page cache and removes it. Fails while any mount namespace has its filesystem.
     pub(super) fn detach(&self, export: &str) -> Result<()> {
         if let Some(device) = self.get(export) {
+            super::holders::remove(&device.path())?;
             let opened = File::options()
                 .read(true)
                 .custom_flags(OFlags::EXCL.bits().cast_signed())

@@ -108,7 +108,7 @@ pub(super) fn output(command: &mut Command) -> Result<Output> {
     let output = command.stdin(Stdio::null()).output();
     output.map_err(|error| {
         Status::internal(format!(
-            "cannot run {}: {error}; install util-linux, e2fsprogs and xfsprogs",
+            "cannot run {}: {error}; install util-linux, e2fsprogs, xfsprogs and dmsetup",
             command.get_program().display()
         ))
     })
