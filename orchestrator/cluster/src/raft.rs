@@ -331,7 +331,7 @@ impl Cluster {
                 None => FORMER_LEADER_WAIT_MAX,
             };
             match self.unless_replaced(&to, grace, Box::pin(asked)).await {
-                Some(outcome) => return Ok(outcome?),
+                Some(outcome) => return outcome.map_err(|it| self.forwarding_error(it)),
                 // The old leader may have committed it, so only a request with an ID can be repeated.
                 None if request.id.is_some() && began.elapsed() < LEADER_WAIT_MAX => {}
                 None => return Err(AskError::unavailable(&LEADER_CHANGED)),
@@ -363,7 +363,7 @@ impl Cluster {
             let index: Option<u64> = match index.await {
                 // A leader that has just handed over refuses, although the cluster has a quorum.
                 Some(Err(_)) if may_confirm_again(began).await => continue,
-                Some(index) => index?,
+                Some(index) => index.map_err(|it| self.forwarding_error(it))?,
                 None if began.elapsed() < LEADER_WAIT_MAX => continue,
                 None => return Err(AskError::unavailable(&LEADER_CHANGED)),
             };
@@ -374,6 +374,15 @@ impl Cluster {
                 .await
                 .map_err(|_late| AskError::unavailable(&behind))?;
             return Ok(&self.replica);
+        }
+    }
+
+    /// If no leader has followed the one that did not respond, the cause is the missing quorum.
+    fn forwarding_error(&self, error: ClientError) -> AskError {
+        let has_leader = self.raft.metrics().borrow().current_leader.is_some();
+        match error {
+            ClientError::Unreachable { .. } if !has_leader => AskError::unavailable(&NO_QUORUM),
+            other => other.into(),
         }
     }
 
