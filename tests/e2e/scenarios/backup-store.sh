@@ -37,7 +37,7 @@ step 'a backup during constant writes has every commit that preceded it'
 glidefs export create db 1
 glidefs export durability db store
 curl -fsS -X POST 'http://127.0.0.1:9000/test-control/faults?cloud=1'
-# A small commit goes into the root, and a large one into a segment.
+# A sync puts a small cut into the root, and a large one into a segment. Until then, the commits are only in the journal.
 COMMITS='
 import os
 SLOT = 128 << 10

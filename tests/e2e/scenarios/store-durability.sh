@@ -143,6 +143,11 @@ check_kills() {
     # One request in 100 is slow enough to be repeated.
     json_matches ".put - $puts | . == 5 or . == 6" s3_counts
 
+    step 'a repaired copy has the durability, without the journal of its source'
+    glidefs repair -c g1/glidefs.toml copy repaired
+    json_matches '.durability == "store"' glidefs_on 1 export durability repaired --json
+    prints 4 root_format repaired
+
     step 'a drain leaves a released format'
     prints 5 root_format copy
     glidefs_on 1 export drain copy
