@@ -30,17 +30,18 @@ pub(crate) fn watch(
                 return;
             }
             let Some(found) = found else { continue };
-            known = found;
             match resize(found.size_bytes) {
                 Ok(()) => tracing::info!(
                     export = source.export,
                     size_bytes = found.size_bytes,
                     "the device has grown"
                 ),
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy => continue,
                 Err(error) => {
                     tracing::warn!(export = source.export, %error, "the export has grown, but this kernel cannot resize the device; attach it again");
                 }
             }
+            known = found;
         }
     });
 }

@@ -23,6 +23,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use crate::dial::{Dialer, SharedRecord};
 use crate::link::{self, lock};
@@ -40,6 +41,9 @@ const WHILE_RESIZING: Timeouts = Timeouts {
     dead_seconds: 30,
     request_seconds: 120,
 };
+
+/// A device that takes longer to complete its requests is not resized, which keeps that moment short.
+const DRAIN_MAX: Duration = Duration::from_secs(1);
 
 /// A connected NBD device.
 #[derive(Debug)]
@@ -422,10 +426,27 @@ impl Monitor {
         if let Ok(device) = std::fs::File::open(self.path()) {
             device.sync_data()?;
         }
+        if self.drain() > DRAIN_MAX {
+            let why = "its requests take over a second, so a resize could stall the node; try again when it is less busy";
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
+        }
         self.kernel
             .reconfigure(self.address(), None, WHILE_RESIZING)?;
         self.kernel
             .reconfigure(self.address(), Some(size_bytes), self.timeouts)
+    }
+
+    /// Waits for the requests in flight, and returns how long that took. Like a resize, a write to this attribute freezes the
+    /// queue, but the device can reconnect meanwhile.
+    #[expect(clippy::disallowed_methods, reason = "it times the kernel")]
+    fn drain(&self) -> Duration {
+        let (path, began) = (
+            format!("/sys/block/nbd{}/queue/nomerges", self.index),
+            Instant::now(),
+        );
+        // Without access to sysfs, the resize goes ahead.
+        drop(std::fs::read(&path).and_then(|value| std::fs::write(&path, value)));
+        began.elapsed()
     }
 
     /// Only a new connection wakes the requests that wait for one. They fail once it dies, because they may no longer wait.

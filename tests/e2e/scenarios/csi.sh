@@ -174,6 +174,30 @@ check_filesystems() {
     prints 0 devices 1
 }
 
+check_resize() {
+    local expansion
+    step 'a device with a long queue is not resized, so a server that dies meanwhile fails no request'
+    create slow 64 "$BLOCK"
+    use 1 slow "$BLOCK" '"context": {"iopsMax": "4"}'
+    expand slow 128
+    node 1 'touch /run/read; for n in $(seq 24); do
+        (while [ -e /run/read ]; do dd if=/pods/slow of=/dev/null bs=4096 skip=${n}00 count=4 iflag=direct || touch /run/failed; done) >/dev/null 2>&1 &
+        done; until [ $(cut -c1-8 /sys/block/nbd*/inflight | sort -n | tail -n 1) -ge 20 ]; do sleep 0.1; done'
+    refuses 'less busy' at_pod NodeExpandVolume 1 slow
+    at_pod NodeExpandVolume 1 slow &>/dev/null &
+    expansion=$!
+    eventually node 1 'grep -qs freeze_queue /proc/$(cat /run/plugin.pid)/task/*/wchan'
+    signal 1 KILL server
+    start_server 1
+    wait $expansion || true
+    node 1 'rm /run/read'
+    eventually node 1 '! grep -qsx dd /proc/[0-9]*/comm'
+    node 1 '[ ! -e /run/failed ]'
+    at_pod NodeExpandVolume 1 slow
+    prints $((128 * MIB)) node 1 'blockdev --getsize64 /pods/slow'
+    leave 1 slow
+}
+
 check_formatting() {
     step 'data without a filesystem is not formatted'
     create raw 64 "$BLOCK"
@@ -400,5 +424,5 @@ if [[ ${1:-} == short ]]; then
     run_steps lifecycle neighbours adoption
 else
     start_nodes 2
-    run_steps filesystems formatting readers interruptions many failover
+    run_steps filesystems resize formatting readers interruptions many failover
 fi
