@@ -164,17 +164,13 @@ impl Api {
             .route("/api/exports/{name}/detach", once(post(placement::detach)))
             .route("/api/exports/{name}/confirm", post(placement::confirm))
             .route("/api/exports/{name}/guest", post(placement::admit_guest))
-            .route(
-                "/api/exports/{name}/cache",
-                get(placement::cached).put(placement::set_cache),
-            )
             .route("/api/exports/{name}/space", get(placement::space))
             .route("/api/exports/{name}/root", get(placement::root))
             .route("/api/exports/{name}/fence", post(placement::fence))
             .route("/api/exports/{name}/diff", get(placement::diff))
+            .merge(cache_routes())
             .merge(damage_routes())
             .route("/api/confirm", post(leases::confirm_all))
-            .route("/api/cache", get(placement::list_cached))
             .route("/api/formats", routing::put(placement::allow_formats))
             .route("/api/journals", get(placement::list_journals))
             .route(
@@ -599,6 +595,19 @@ async fn server_document(State(api): State<Api>) -> Answer<ServerDocument> {
 
 async fn meters(State(api): State<Api>) -> Answer<MetersDocument> {
     Ok(Json(api.control.call(Request::Meters).await?))
+}
+
+fn cache_routes() -> Router<Api> {
+    Router::new()
+        .route("/api/cache", get(placement::list_cached))
+        .route(
+            "/api/exports/{name}/cache",
+            get(placement::cached).put(placement::set_cache),
+        )
+        .route(
+            "/api/exports/{name}/working-set",
+            routing::delete(placement::discard_working_set),
+        )
 }
 
 fn damage_routes() -> Router<Api> {

@@ -17,7 +17,7 @@ pub mod agent {
 }
 
 pub mod ceph {
-    pub use orchestrator_node::ceph::Volumes;
+    pub use orchestrator_node::volumes::Volumes;
 }
 
 pub mod cluster {

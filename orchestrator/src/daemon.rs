@@ -5,6 +5,7 @@
 #[cfg(test)]
 mod api_tests;
 pub(crate) mod assembly;
+mod controllers;
 pub(crate) mod functions;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -33,22 +34,19 @@ use orchestrator_cluster::tls::Tls;
 use orchestrator_node::agent::guard;
 use orchestrator_node::agent::guard::lease;
 use orchestrator_node::agent::guard::process::Guard;
-use orchestrator_node::agent::{cache_report, conditions, idle};
-use orchestrator_node::logs;
 use orchestrator_node::storage::{
     GlideFs, LEFT_MARKER, ManagedError, ManagedGlideFs, Storage as _,
 };
+use orchestrator_runtime::tasks::on_thread;
 use orchestrator_server as server;
-use orchestrator_server::ports;
 use orchestrator_service::Node;
-use orchestrator_service::leader::lead;
 use orchestrator_state::{NodeChange, SCHEMA};
 use orchestrator_vmm::drivers;
 use orchestrator_vmm::drivers::NodeFencing;
 use orchestrator_vmm::qemu;
 use orchestrator_vmm::qemu::{Accelerator, Qemu};
 use orchestrator_vmm::vfio::PciDevices;
-use orchestrator_vmm::{Fencing as _, Hypervisor as _, Status, VmInstance};
+use orchestrator_vmm::{Hypervisor as _, Status, VmInstance};
 
 /// Lower bound of the default memory reserve for everything other than VMs.
 const RESERVE_MB_MIN: u64 = 512;
@@ -118,8 +116,9 @@ pub(crate) async fn run_on_host(
     let cluster = node.cluster.clone();
     let (stop_renewing, stopped) = oneshot::channel();
     let (granted, has_lease) = watch::channel(false);
-    // A task of its own, so that nothing that a VM waits for delays the lease.
-    let renewing = tokio::spawn(renew(node.clone(), guard, granted, stopped));
+    // A thread of its own, so that no other work of the daemon delays the lease.
+    let ours = node.clone();
+    let renewing = tokio::spawn(on_thread("lease", || renew(ours, guard, granted, stopped)));
     let ran = tokio::select! {
         ran = Box::pin(settle_in(&config, &folders.data, &node, has_lease, ready)) => ran,
         () = Box::pin(supervise(own.as_mut(), &node.disks, is_walled)) => Ok(()),
@@ -129,7 +128,10 @@ pub(crate) async fn run_on_host(
     end_dependent_instances(&config, &node).await;
     retire_glidefs(&config, &folders, own.as_mut()).await;
     drop(stop_renewing);
-    match (renewing.await, window) {
+    match (
+        renewing.await.map_err(std::io::Error::from).flatten(),
+        window,
+    ) {
         (Ok(mut guard), Some(grant)) => drop(guard.grant(grant, &node.disks.api)),
         (Ok(mut guard), None) if ran.is_err() || config.is_temporary => {
             clean_up(&folders, &mut guard, own.as_mut());
@@ -211,6 +213,7 @@ async fn renew(
     granted: watch::Sender<bool>,
     stop: oneshot::Receiver<()>,
 ) -> Guard {
+    guard::process::raise_priority();
     let renewing = lease::renew(&node.cluster, |grant| match grant {
         Some(grant) => drop(granted.send_replace(guard.grant(grant, &node.disks.api))),
         None => guard.ensure_running(),
@@ -258,7 +261,7 @@ async fn maintenance_window(config: &Config, node: &Node) -> Option<lease::Grant
 
 /// Runs the guard process, which pauses a data directory's VMs while the node is partitioned (`agent/guard.rs`).
 pub async fn guard(data: &Path) -> Result<(), NodeError> {
-    let guarded = guard::process::run(data, NodeFencing::new(data)).await;
+    let guarded = guard::process::run(data).await;
     guarded.map_err(|error| folder_error(data, &error))
 }
 
@@ -279,41 +282,14 @@ async fn settle_in(
     let socket = data.join(SOCKET);
     // Before there is a quorum, so that the operator can see which nodes are missing.
     let listener = listen(&socket).map_err(|error| folder_error(&socket, &error))?;
-    let cluster = &node.cluster;
     let _listeners = listen_for_clients(node).await?;
     let work = async {
         join(config, node, has_lease).await?;
-        let functions = functions::start(&config.functions, data, node).await?;
+        let lambda = functions::start(&config.functions, data, node).await?;
         node.advertise().await;
         node.is_ready.send_replace(true);
         ready(&socket);
-        tokio::select! {
-            () = Box::pin(run_agent(config, data, node)) => {}
-            () = ports::serve(node, node.ports_on) => {}
-            () = idle::watch_except(cluster, &node.hypervisor, || node.guests.in_use()) => {}
-            () = node.overlay.run(cluster, &config.network) => {}
-            () = node.guests.run(cluster, &node.hypervisor, &node.overlay) => {}
-            () = server::tailscale::serve(node, config.tailscale.as_ref()) => {}
-            () = lease::end_late_maintenance(cluster) => {}
-            () = functions => {}
-            () = node.keep_advertising() => {}
-            () = Box::pin(node.run_gitops()) => {}
-            () = Box::pin(node.run_backups()) => {}
-            () = Box::pin(node.run_scrub()) => {}
-            () = Box::pin(node.keep_state_backed_up()) => {}
-            () = Box::pin(node.run_trash()) => {}
-            () = Box::pin(node.keep_rebuilding_functions()) => {}
-            () = Box::pin(node.keep_pruning_closures()) => {}
-            () = Box::pin(node.keep_revoking_nix_keys()) => {}
-            () = Box::pin(node.answer_restores()) => {}
-            () = Box::pin(node.run_autoscaler()) => {}
-            () = Box::pin(node.watch_certificates()) => {}
-            () = Box::pin(server::ingress::acme::run(node)) => {}
-            () = Box::pin(keep_logs(node)) => {}
-
-            () = Box::pin(server::udp::serve(node)) => {}
-            () = lead(cluster) => {}
-        }
+        Box::pin(controllers::run(node, lambda)).await;
         Ok(())
     };
     tokio::select! {
@@ -349,39 +325,6 @@ async fn listen_for_clients(
         );
     }
     Ok(listeners)
-}
-
-/// Runs this node's VMs, and looks after its disks. Never returns.
-async fn keep_logs(node: &Node) {
-    if let Err(error) = logs::otlp::start(&node.host.logs, node.cluster.node_name()) {
-        tracing::error!(?error, "cannot send logs to `logs.otlp_endpoint`");
-    }
-    let mirror = async {
-        // A store inside the data directory would be lost with the journals.
-        if node.config.glidefs.store.is_some() || node.config.glidefs.api.is_some() {
-            Box::pin(logs::mirror::run(&node.logs, &node.cluster, &node.disks)).await;
-        }
-    };
-    tokio::join!(node.logs.run(&node.cluster, &node.hypervisor), mirror);
-}
-
-async fn run_agent(config: &Config, data: &Path, node: &Node) {
-    let agent = assembly::agent(node);
-    let managed = config.glidefs.api.is_none().then_some(&*node.disks);
-    let spares = config
-        .api
-        .sandboxes
-        .as_ref()
-        .map_or(blixard_api::sandbox::SPARES, |it| it.spares);
-    tokio::join!(
-        Box::pin(agent.keep_spares(spares.into())),
-        Box::pin(agent.keep_sweeping(data, managed)),
-        Box::pin(agent.run()),
-        Box::pin(agent.keep_salvaging()),
-        agent.keep_disks_attached(),
-        Box::pin(cache_report::run(&node.cluster, &node.disks)),
-        Box::pin(conditions::run(&node.cluster, &node.disks, data)),
-    );
 }
 
 /// Waits for a leader. The others cannot lead a node whose address has changed, so this also tells them the address.
@@ -428,10 +371,7 @@ async fn join(
     mut has_lease: watch::Receiver<bool>,
 ) -> Result<(), NodeError> {
     let cluster = &node.cluster;
-    let place = node.address.clone().map(|address| Place {
-        node: cluster.me,
-        address,
-    });
+    let place = place_of(node);
     find_leader(cluster, place.as_ref()).await?;
     if let Some(place) = &place {
         // The node's address may have changed.
@@ -525,10 +465,7 @@ async fn come_in(
 /// Joins the invitation's cluster or founds one, unless this node is already a member.
 async fn become_member(node: &Node, invitation: Option<Invitation>) -> Result<(), NodeError> {
     let (cluster, data) = (&node.cluster, &node.config.data_dir);
-    let place = node.address.clone().map(|address| Place {
-        node: cluster.me,
-        address,
-    });
+    let place = place_of(node);
     if !cluster.is_member().await {
         match (&invitation, &place) {
             (Some(invitation), Some(place)) => {
@@ -545,6 +482,11 @@ async fn become_member(node: &Node, invitation: Option<Invitation>) -> Result<()
         identity.write(data)?;
     }
     Ok(())
+}
+
+fn place_of(node: &Node) -> Option<Place> {
+    let (address, node) = (node.address.clone()?, node.cluster.me);
+    Some(Place { node, address })
 }
 
 /// Asks `inviter` to add this node to Raft as a learner.

@@ -11,6 +11,7 @@
 
 mod absence;
 mod backups;
+mod controllers;
 mod failover;
 mod functions;
 mod groups;
@@ -50,7 +51,7 @@ use orchestrator_node::agent::guard::{guard, lease};
 use orchestrator_node::agent::{Agent, migration};
 use orchestrator_node::operations::Operations;
 use orchestrator_node::spares::Spares;
-use orchestrator_service::leader::lead;
+use orchestrator_service::controllers::leader::lead;
 use orchestrator_state::scheduler;
 use orchestrator_state::{Command, Phase, SCHEMA, State, Wanted};
 use stage::{Here, Planted, Stage};
@@ -571,6 +572,7 @@ async fn work(cluster: &Cluster, here: Here, handles: (Operations, Spares)) {
         sleep(Duration::from_millis(100)).await;
     }
     let backups = backups::controller(cluster, &here, &handles.0);
+    let controllers = controllers::run(cluster, here.clone());
     let mut agent = Agent::new(
         cluster.clone(),
         here.clone(),
@@ -583,6 +585,7 @@ async fn work(cluster: &Cluster, here: Here, handles: (Operations, Spares)) {
         Box::pin(agent.keep_salvaging()),
         Box::pin(agent.keep_spares(1)),
         Box::pin(backups.run()),
+        Box::pin(controllers),
         Box::pin(lead(cluster)),
         Box::pin(lease::end_late_maintenance(cluster))
     );
@@ -592,6 +595,7 @@ async fn work(cluster: &Cluster, here: Here, handles: (Operations, Spares)) {
 fn answers(cluster: &Cluster, here: &Here, operations: &Operations) -> Router {
     let ours = Router::new()
         .route("/cluster/incoming/{name}/{generation}", get(incoming))
+        .route("/cluster/load", post(controllers::load))
         .route("/cluster/take/{name}/{generation}", post(take))
         .with_state((cluster.clone(), here.clone()));
     ours.merge(backups::routes(cluster, operations))

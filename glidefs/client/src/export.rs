@@ -76,8 +76,9 @@ impl<'a> Export<'a> {
         self.call(Method::POST, "/detach")
     }
 
-    pub fn detach_without_boot_object(self) -> Call<ExportDocument> {
-        self.detach().query("boot", Some(false))
+    /// The export builds no boot object until it is opened again.
+    pub fn discard_working_set(self) -> Call<ExportDocument> {
+        self.call(Method::DELETE, "/working-set")
     }
 
     /// Releases the volume whichever node has it, and invalidates the devices that are attached to it.

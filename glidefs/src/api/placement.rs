@@ -90,25 +90,19 @@ pub(super) async fn diff(
     send(&api, |reply| PlacementRequest::Diff(name, query, reply)).await
 }
 
-/// Query parameters for a detach.
-#[derive(Debug, serde::Deserialize, utoipa::ToSchema)]
-pub(super) struct DetachQuery {
-    /// If false, skip building the boot object.
-    boot: Option<bool>,
-}
-
-pub(super) async fn detach(
+pub(super) async fn discard_working_set(
     State(api): State<Api>,
     name: Name,
-    query: Result<Query<DetachQuery>, QueryRejection>,
 ) -> Answer<ExportDocument> {
-    let (Path(name), Query(query)) = (name?, query?);
-    if query.boot == Some(false) {
-        return send(&api, |reply| {
-            PlacementRequest::DetachWithoutBoot(name, reply)
-        })
-        .await;
-    }
+    let Path(name) = name?;
+    send(&api, |reply| {
+        PlacementRequest::DiscardWorkingSet(name, reply)
+    })
+    .await
+}
+
+pub(super) async fn detach(State(api): State<Api>, name: Name) -> Answer<ExportDocument> {
+    let Path(name) = name?;
     send(&api, |reply| PlacementRequest::Detach(name, reply)).await
 }
 

@@ -44,8 +44,8 @@ pub enum PlacementRequest {
     AllowFormats(super::FormatsDocument, Reply<super::FormatsDocument>),
     /// Lists the open exports that use a journal. `store` durability shows as `local`.
     ListJournals(Reply<Vec<DurabilityDocument>>),
-    /// A detach that builds no boot object, for a disk that no guest will boot from.
-    DetachWithoutBoot(String, Reply<ExportDocument>),
+    /// Stops recording an open export's first reads, so that its release builds no boot object.
+    DiscardWorkingSet(String, Reply<ExportDocument>),
     /// A promote that continues if the volume's journal cannot be read.
     PromoteWithoutJournal(String, PromoteDocument, Reply<ExportDocument>),
     /// Accepts a loss even if the volume's journal cannot be read.
@@ -76,7 +76,7 @@ impl PlacementRequest {
             | Self::Flatten(name, ..)
             | Self::Heal(name, ..)
             | Self::Detach(name, _)
-            | Self::DetachWithoutBoot(name, _)
+            | Self::DiscardWorkingSet(name, _)
             | Self::Space(name, _)
             | Self::Root(name, _)
             | Self::Fence(name, ..)

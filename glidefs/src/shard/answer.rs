@@ -269,7 +269,7 @@ pub(super) fn list<W: World>(registry: &Registry<W>) -> Vec<ExportDocument> {
     documents
 }
 
-async fn get<W: World>(registry: &Registry<W>, name: &str) -> Answer<ExportDocument> {
+pub(super) async fn get<W: World>(registry: &Registry<W>, name: &str) -> Answer<ExportDocument> {
     check_name(name).map_err(refusal)?;
     if let Some(export) = registry.get(name) {
         return Ok(of_export(&export));

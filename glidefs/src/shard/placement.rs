@@ -109,9 +109,9 @@ pub(super) async fn perform<W: World>(
         PlacementRequest::Member(name, request) => {
             Box::pin(super::members::perform(registry, &name, request, responder)).await;
         }
-        PlacementRequest::DetachWithoutBoot(name, reply) => {
+        PlacementRequest::DiscardWorkingSet(name, reply) => {
             registry.get(&name).inspect(|it| it.working_set.forget());
-            responder.send(reply, detach(registry, &name).await);
+            responder.send(reply, Box::pin(super::answer::get(registry, &name)).await);
         }
         PlacementRequest::Detach(name, reply) => {
             responder.send(reply, detach(registry, &name).await);

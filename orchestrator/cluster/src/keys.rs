@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use super::identity::{Authority, Identity, IdentityError, TlsConfigs};
 use super::keyring::{Keyring, NodeKey, is_sealed};
 use super::raft::{AskError, Cluster};
-use orchestrator_state::{Change, KeyChange, RotationPhase, State};
+use orchestrator_state::{KeyChange, RotationPhase, State};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ impl KeyAgent {
                 is_current.then(|| self.next_change(state, keyring, may_rotate))?
             });
             match change {
-                Some(change) => drop(self.cluster.commit(None, Change::Keys(change)).await),
+                Some(change) => drop(self.cluster.commit(None, change).await),
                 None if may_rotate => drop(timeout(RETRY_INTERVAL, changes.changed()).await),
                 None => {}
             }

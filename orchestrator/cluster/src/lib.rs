@@ -15,3 +15,4 @@ pub mod keys;
 pub mod peer_listener;
 pub mod raft;
 pub mod tls;
+pub mod trigger;

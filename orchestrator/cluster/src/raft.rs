@@ -24,7 +24,9 @@ use blixard_api::client::{Client, ClientError};
 use blixard_api::config::RaftConfig;
 use blixard_api::model::NodeId;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, ForwardToLeader, RaftError};
+use openraft::metrics::RaftServerMetrics;
 use openraft::{BasicNode, Config, Raft};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use batch::{Batch, Batches};
@@ -36,7 +38,7 @@ use log::Log;
 pub use members::Place;
 pub use network::Peers;
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Change, Command, Done, Entry, Outcome, Refused, VmChange};
+use orchestrator_state::{Change, Command, Done, Entry, Outcome, Refused, State, VmChange};
 use quorum_contact::QuorumContact;
 pub use state_machine::Replica;
 use state_machine::StateMachine;
@@ -62,6 +64,8 @@ const FORMER_LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long to wait for this node to catch up with the leader.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Encoding a state with this many VMs delays writes by about 100 ms.
+const SCANNED_VMS_MAX: usize = 10_000;
 
 /// This node's handle to the Raft cluster.
 #[derive(Clone)]
@@ -73,8 +77,9 @@ pub struct Cluster {
     led: QuorumContact,
     log: Log,
     cache_reports: CacheReports,
+    pub(crate) passes: crate::trigger::Passes,
     /// Empty until this node has received it.
-    pub keyring: tokio::sync::watch::Sender<super::keyring::Keyring>,
+    pub keyring: watch::Sender<super::keyring::Keyring>,
     /// This process has committed an entry as leader.
     has_committed: Arc<AtomicBool>,
     /// See [`Self::unless_changed_since`].
@@ -201,7 +206,8 @@ impl Cluster {
             led,
             log,
             cache_reports: CacheReports::default(),
-            keyring: tokio::sync::watch::Sender::default(),
+            passes: crate::trigger::Passes::default(),
+            keyring: watch::Sender::default(),
             has_committed: Arc::default(),
             read_at: None,
             me,
@@ -481,32 +487,28 @@ impl Cluster {
     ///
     /// The commit index is not stored, so after a restart Raft applies nothing until it has a leader. In that case the
     /// state comes from the whole local log, whose last entries may never be committed.
-    pub async fn last_known(&self) -> orchestrator_state::State {
-        use openraft::RaftLogReader as _;
-        let (applied, mut state) = self
-            .replica
-            .scan(|state| {
-                let applied = self.raft.metrics().borrow().last_applied;
-                (applied, state.clone())
-            })
-            .await;
-        if self.led_at().is_none() {
-            let next = applied.map_or(0, |it| it.index + 1);
-            for entry in self
-                .log
-                .clone()
-                .try_get_log_entries(next..)
-                .await
-                .unwrap_or_default()
-            {
-                if let openraft::EntryPayload::Normal(Batch(requests)) = entry.payload {
-                    for request in &requests {
-                        drop(state.apply_entry(request));
-                    }
-                }
-            }
+    pub async fn last_known(&self) -> State {
+        let replay = || log::blocking(|| state_machine::replay(&self.log, u64::MAX));
+        match self.led_at().is_none().then(replay) {
+            Some(Ok(replayed)) => replayed.state,
+            _ => self.replica.scan(State::clone).await,
         }
-        state
+    }
+
+    /// Encodes a state that is at least as new as [`Self::current`]. A large one is rebuilt from the log, so that no write waits.
+    pub async fn encode_state<T>(&self, encode: impl FnOnce(&State) -> T) -> Result<T, AskError> {
+        let replica = self.current().await?;
+        if replica.look(|state| state.vms.len()) < SCANNED_VMS_MAX {
+            return Ok(replica.scan(encode).await);
+        }
+        let [.., applied] = self.position();
+        let encoded =
+            log::blocking(|| state_machine::replay(&self.log, applied).map(|it| encode(&it.state)));
+        encoded.map_err(|error| AskError::unavailable(&error))
+    }
+
+    pub(crate) fn server_metrics(&self) -> watch::Receiver<RaftServerMetrics<NodeId, BasicNode>> {
+        self.raft.server_metrics()
     }
 
     /// The local state, which may be stale.
@@ -698,18 +700,32 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_snapshot_is_built_without_the_replica() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let cluster = open(folder.path()).await;
+        cluster.ask(None, join(cluster.me, 1)).await.expect("done");
+        let logged = cluster.current().await.expect("applied").look(State::clone);
+        // A snapshot that read the replica would have this too.
+        cluster.known().change(|state| state.nodes.clear());
+        cluster.compact().await;
+        let stored = state_machine::replay(&cluster.log, 0).expect("a snapshot");
+        assert_eq!(stored.state, logged);
+        cluster.close().await;
+    }
+
+    #[tokio::test]
     async fn a_snapshot_is_as_good_as_the_log() {
         let folder = tempfile::tempdir().expect("a folder");
         let cluster = open(folder.path()).await;
-        for memory_mb in 1..=20 {
-            let joined = cluster.ask(None, join(cluster.me, memory_mb)).await;
-            joined.expect("done");
+        // The second snapshot builds on the first.
+        for sizes in [1..=20, 21..=30] {
+            for memory_mb in sizes {
+                let joined = cluster.ask(None, join(cluster.me, memory_mb)).await;
+                joined.expect("done");
+            }
+            cluster.current().await.expect("applied");
+            cluster.compact().await;
         }
-        let raft = &cluster.raft;
-        raft.trigger().snapshot().await.expect("asked for");
-        let wait = raft.wait(Some(LEADER_WAIT_MAX));
-        let made = wait.metrics(|it| it.snapshot.is_some(), "a snapshot").await;
-        made.expect("made");
         let before = cluster.known().look(Clone::clone);
         cluster.close().await;
         let cluster = open(folder.path()).await;

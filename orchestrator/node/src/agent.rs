@@ -320,7 +320,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
         let told = async |found| self.report(&vm.spec.name, generation, found).await;
         match step {
-            Step::Start => Box::pin(self.start(vm, generation)).await,
+            Step::Start => {
+                Box::pin(self.start(vm, generation)).await?;
+                self.keep_template_small(vm).await;
+                Ok(())
+            }
             Step::Suspend => match actual {
                 Some(machine) => self.suspend(vm, machine, generation).await,
                 None => Ok(()),
@@ -374,6 +378,14 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 told(Found::Running).await
             }
             Step::Tell(found) => told(found.clone()).await,
+        }
+    }
+
+    /// A new version of a template stores only its changes, and so no boot object of its own.
+    async fn keep_template_small(&self, vm: &Vm) {
+        let is_build = vm.sandbox().is_some_and(|it| it.template.is_empty());
+        if let Some(disk) = vm.spec.disks.first().filter(|_| is_build) {
+            self.disks.keep_boot_object(&disk.name).await;
         }
     }
 

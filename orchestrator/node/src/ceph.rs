@@ -3,11 +3,9 @@
 //! The administrative key is on a node's disk only while a command runs. VMs and GlideFS get keys for their own data.
 
 mod buckets;
-mod filesystem;
 mod mirror;
-mod pools;
+pub(crate) mod pools;
 mod rbd;
-mod volumes;
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -23,14 +21,13 @@ use orchestrator_runtime::program;
 use orchestrator_runtime::program::tolerate;
 pub use pools::{DEFAULT_POOL, JOURNAL_POOL};
 pub use rbd::Image;
-pub use volumes::Volumes;
 
-const COMMAND_WAIT_MAX: Duration = Duration::from_secs(120);
+pub(crate) const COMMAND_WAIT_MAX: Duration = Duration::from_secs(120);
 /// For commands that copy or delete a whole volume.
-const COPY_WAIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const COPY_WAIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 // The tools exit with an errno.
-const ABSENT: i32 = 2;
+pub(crate) const ABSENT: i32 = 2;
 const EXISTS: i32 = 17;
 const INVALID: i32 = 22;
 
@@ -56,7 +53,7 @@ impl Ceph {
     }
 
     /// `line` is split at spaces, so it may contain only validated names.
-    fn command(&self, line: &str) -> Command {
+    pub(crate) fn command(&self, line: &str) -> Command {
         let mut words = line.split_whitespace();
         let mut command = Command::new(words.next().unwrap_or_default());
         command
@@ -67,11 +64,11 @@ impl Ceph {
         command
     }
 
-    fn run(&self, line: &str) -> BoxFuture<'static, io::Result<String>> {
+    pub(crate) fn run(&self, line: &str) -> BoxFuture<'static, io::Result<String>> {
         self.run_with(line, &[], COMMAND_WAIT_MAX)
     }
 
-    fn run_with(
+    pub(crate) fn run_with(
         &self,
         line: &str,
         arguments: &[&str],
@@ -82,14 +79,14 @@ impl Ceph {
         Box::pin(async move { program::run(&mut command, "", wait_max).await })
     }
 
-    async fn json(&self, line: &str) -> io::Result<Value> {
+    pub(crate) async fn json(&self, line: &str) -> io::Result<Value> {
         Ok(serde_json::from_str(
             &self.run(&format!("{line} --format json")).await?,
         )?)
     }
 
     /// The key of a user with exactly these capabilities.
-    async fn scoped_key(&self, user: &str, capabilities: &[&str]) -> io::Result<String> {
+    pub(crate) async fn scoped_key(&self, user: &str, capabilities: &[&str]) -> io::Result<String> {
         let auth = |verb: &str| {
             self.run_with(
                 &format!("ceph auth {verb} client.{user}"),
@@ -108,7 +105,7 @@ impl Ceph {
     }
 
     /// Writes a user's configuration to a file that is named after the user.
-    fn write_conf(&self, user: &str, key: &str, settings: &str) -> io::Result<PathBuf> {
+    pub(crate) fn write_conf(&self, user: &str, key: &str, settings: &str) -> io::Result<PathBuf> {
         let path = self.directory.join(user);
         program::write_private(
             &path,
@@ -117,7 +114,7 @@ impl Ceph {
         Ok(path)
     }
 
-    async fn remove_user(&self, user: &str) -> io::Result<()> {
+    pub(crate) async fn remove_user(&self, user: &str) -> io::Result<()> {
         std::fs::remove_file(self.directory.join(user)).ok();
         self.run(&format!("ceph auth rm client.{user}"))
             .await
@@ -131,11 +128,11 @@ fn conf_text(monitors: &str, key: &str) -> String {
     )
 }
 
-fn text(value: &Value) -> &str {
+pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn items(value: &Value) -> &[Value] {
+pub(crate) fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
@@ -144,8 +141,8 @@ fn items(value: &Value) -> &[Value] {
     clippy::cast_sign_loss,
     reason = "a validated size"
 )]
-fn bytes_of(size_gb: f64) -> u64 {
+pub(crate) fn bytes_of(size_gb: f64) -> u64 {
     ((size_gb * GIB).ceil() as u64).next_multiple_of(4096)
 }
 
-const GIB: f64 = 1_073_741_824.0;
+pub(crate) const GIB: f64 = 1_073_741_824.0;

@@ -67,35 +67,16 @@ impl Guests {
                     (Link::default(), hypervisor.clone(), key.clone());
                 self.0
                     .send_modify(|links| drop(links.insert(key.clone(), link.clone())));
-                let probe = health::Probe {
+                let watcher = workload::Watcher {
                     cluster: cluster.clone(),
                     overlay: overlay.clone(),
                     link: link.clone(),
                     name: name.clone(),
                     generation,
                 };
-                let watcher = workload::Watcher {
-                    cluster: cluster.clone(),
-                    link: link.clone(),
-                    name: name.clone(),
-                    generation,
-                };
                 Task::spawn(async move {
-                    let _probe = Task::spawn(async {
-                        let (cluster, link, name) = (
-                            probe.cluster.clone(),
-                            probe.link.clone(),
-                            probe.name.clone(),
-                        );
-                        identity::set(
-                            &cluster,
-                            &link,
-                            &name,
-                            probe.generation,
-                            Box::pin(probe.run()),
-                        )
-                        .await;
-                    });
+                    let health = Box::pin(watcher.check_health());
+                    let health = identity::set(&watcher.cluster, &link, &name, generation, health);
                     let serve = async {
                         loop {
                             if let Ok(stream) = hypervisor.connect_agent(&name, generation).await {
@@ -106,7 +87,8 @@ impl Guests {
                     };
                     let mounts = Box::pin(watcher.check_mounts());
                     let output = Box::pin(watcher.store_output(&hypervisor));
-                    tokio::join!(serve, Box::pin(watcher.run(&hypervisor)), mounts, output);
+                    let workload = Box::pin(watcher.run(&hypervisor));
+                    tokio::join!(serve, Box::pin(health), workload, mounts, output);
                 })
             };
             tasks::reconcile(&mut tasks, wanted, start).await;

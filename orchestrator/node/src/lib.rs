@@ -19,3 +19,4 @@ pub mod snapshots;
 pub mod spares;
 pub mod storage;
 pub mod volume_locks;
+pub mod volumes;

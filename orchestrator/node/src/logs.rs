@@ -20,9 +20,13 @@ use std::time::Duration;
 
 use blixard_api::logs::Log;
 use orchestrator_cluster::raft::Cluster;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_state::{Kind, State};
 use orchestrator_vmm::drivers::Drivers;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::unix::pipe;
 
 use journal::{Console, Journals};
 pub use records::{Selection, Subject};
@@ -31,6 +35,7 @@ pub use records::{Selection, Subject};
 pub const RETENTION_MS: u64 = 24 * 3_600_000;
 /// Also the resolution of the timestamps.
 const COLLECT_INTERVAL: Duration = Duration::from_millis(500);
+const EVENT_BYTES_MAX: usize = 256 << 10;
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// All clones share the journals.
@@ -45,9 +50,22 @@ impl Logs {
     /// Never returns.
     pub async fn run(&self, cluster: &Cluster, drivers: &Drivers) {
         let collect = async {
+            let mut trigger = Trigger::new(cluster, "logs", COLLECT_INTERVAL);
+            let (mut changes, mut writes) = (cluster.known().changes(), watch(&drivers.logs));
+            let mut events = vec![0; EVENT_BYTES_MAX];
             loop {
-                self.collect(cluster, drivers).await;
-                tokio::time::sleep(COLLECT_INTERVAL).await;
+                let has_copied = self.collect(cluster, drivers).await;
+                trigger.next().await;
+                // A pass that copied something may have left more.
+                if let Some(writes) = writes.as_mut().filter(|_| !has_copied) {
+                    let event = async {
+                        tokio::select! {
+                            _ = changes.changed() => {}
+                            _ = writes.read(&mut events) => {}
+                        }
+                    };
+                    trigger.wait(event).await;
+                }
             }
         };
         let expire = async {
@@ -65,7 +83,8 @@ impl Logs {
         self.with(move |it| it.read(&selection, now_ms())).await
     }
 
-    async fn collect(&self, cluster: &Cluster, drivers: &Drivers) {
+    /// Returns whether there was any output.
+    async fn collect(&self, cluster: &Cluster, drivers: &Drivers) -> bool {
         let (cluster, drivers) = (cluster.clone(), drivers.clone());
         self.with(move |it| {
             // Read under the lock, so that an older list never follows a newer one.
@@ -74,9 +93,9 @@ impl Logs {
                 consoles,
                 |vm, generation| drivers.console_start(vm, generation),
                 now_ms(),
-            );
+            )
         })
-        .await;
+        .await
     }
 
     /// Only a current state can tell that a VM is gone.
@@ -112,6 +131,13 @@ impl Logs {
         });
         done.await.unwrap_or_default()
     }
+}
+
+/// Becomes readable when a file in the directory is written. `None` if the user has no inotify instance left.
+fn watch(directory: &Path) -> Option<pipe::Receiver> {
+    let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok()?;
+    inotify::add_watch(&events, directory, WatchFlags::MODIFY).ok()?;
+    pipe::Receiver::from_owned_fd_unchecked(events).ok()
 }
 
 /// Sandboxes and templates have no journal. Their commands return their own output.

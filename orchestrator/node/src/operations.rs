@@ -158,11 +158,9 @@ impl Operations {
 
     async fn wait_for_cleanup(&self, cluster: &Cluster, id: &str) {
         let (mut inbox, known) = (self.0.subscribe(), cluster.known());
-        let is_recorded = || known.look(|state| state.operations.contains_key(id));
         let cleaned = async {
             inbox.wait_for(|it| !it.failed.contains_key(id)).await.ok();
-            let mut changes = known.changes();
-            while is_recorded() && changes.changed().await.is_ok() {}
+            known.until(|it| !it.operations.contains_key(id)).await;
         };
         timeout(CLEANUP_WAIT_MAX, cleaned).await.ok();
     }

@@ -17,8 +17,8 @@ use blixard_api::recovery::policy_of;
 use blixard_api::resources::Snapshot;
 use blixard_api::storage::Backing;
 pub use glidefs::GlideFs;
-pub(crate) use glidefs::RELOAD;
 pub use glidefs::api;
+pub(crate) use glidefs::{RELOAD, broken};
 pub use glidefs_doors::image::has_landlock;
 pub use managed::LEFT_MARKER;
 pub use managed::{ManagedError, ManagedGlideFs, store_failure, with_stale_credentials};
@@ -120,6 +120,9 @@ pub trait Storage {
     /// Drains the disk and releases it for other nodes. Its published data stays in the cache.
     async fn release(&self, disk: &Name) -> Result<(), DiskError>;
 
+    /// Has an open disk keep its boot object, if it has one, even an inherited one that is partly outdated.
+    async fn keep_boot_object(&self, _disk: &Name) {}
+
     /// Permanently deletes the disk, unless a higher generation owns it.
     async fn delete(&self, disk: &Name, generation: Generation) -> Result<(), DiskError>;
 
@@ -140,7 +143,7 @@ pub trait Storage {
 
     /// Applies the writes to an open disk in order. The iterator may block.
     async fn patch(&self, disk: &Name, _writes: Writes) -> Result<(), DiskError> {
-        Err(glidefs::broken(disk, &unsupported()))
+        Err(broken(disk, &unsupported()))
     }
 
     /// Makes exactly these disks publish together, also while a VM uses them. Returns whether that was a change, which

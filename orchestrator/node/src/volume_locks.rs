@@ -5,7 +5,7 @@ use std::time::Duration;
 use blixard_api::model::{Generation, Name};
 use orchestrator_cluster::raft::{AskError, Cluster};
 use orchestrator_state::{
-    ArchiveChange, Change, Done, Refused, ResourceError, VolumeChange, VolumeOutcome,
+    Access, ArchiveChange, Change, Done, Refused, ResourceError, VolumeChange, VolumeOutcome,
 };
 use tokio::time::{Instant, sleep};
 
@@ -23,6 +23,22 @@ pub fn of_vm(cluster: &Cluster, disk: &Name) -> impl Fn(String) -> Change + use<
             token,
         }
         .into()
+    }
+}
+
+pub fn of_volume(
+    cluster: &Cluster,
+    name: &Name,
+    access: Access,
+) -> impl Fn(String) -> Change + use<> {
+    let (node, name) = (cluster.me, name.clone());
+    move |token| {
+        Change::Volume(VolumeChange::Lock {
+            name: name.clone(),
+            node,
+            token,
+            access,
+        })
     }
 }
 

@@ -1,15 +1,22 @@
 //! One operation of the API: its route, handler, access rules and types. The router, the gateway and the OpenAPI document
 //! are all built from this, so none of them can miss an operation.
 
+use axum::extract::{FromRequestParts, Query};
 use axum::handler::Handler;
 use axum::http::Method;
+use axum::http::request::Parts;
+use axum::response::Response;
 use axum::routing::{MethodRouter, on};
+use axum::{Extension, RequestPartsExt as _};
 use blixard_api::access::AccessRole;
+use blixard_api::model::Name;
+use blixard_api::requests::Options;
 use blixard_api::resources::Done;
 use utoipa::ToSchema;
 
+use super::gateway::Key;
 use super::openapi::{Schema, list, of};
-use orchestrator_service::{ListOptions, Node};
+use orchestrator_service::{Caller, ListOptions, Node};
 use orchestrator_state::Kind;
 
 pub(super) struct Operation {
@@ -118,5 +125,28 @@ impl Operation {
                 .layer(axum::extract::DefaultBodyLimit::max(bytes)),
             ..self
         }
+    }
+}
+
+/// What every request about one resource has.
+pub(crate) struct Call {
+    pub(crate) node: Node,
+    pub(crate) caller: Caller,
+    pub(crate) key: Name,
+    pub(crate) options: Options,
+}
+
+impl FromRequestParts<Node> for Call {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, node: &Node) -> Result<Self, Response> {
+        let (Extension(caller), Extension(Key(key)), Query(options)) = parts.extract().await?;
+        let node = node.clone();
+        Ok(Self {
+            node,
+            caller,
+            key,
+            options,
+        })
     }
 }

@@ -18,7 +18,9 @@ use orchestrator_cluster::peer_listener::Routes;
 use orchestrator_cluster::raft::{Cluster, Place};
 use orchestrator_node::agent::migration::WarmStep;
 use orchestrator_node::storage::WarmProgress;
-use orchestrator_service::{ApiError, Node, VmBackup};
+use orchestrator_service::controllers::autoscaler::Meter as _;
+use orchestrator_service::controllers::backups::VmBackup;
+use orchestrator_service::{ApiError, Node};
 use orchestrator_state::{Entry, Outcome};
 
 /// Body limit for clients without a certificate.

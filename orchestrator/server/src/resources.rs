@@ -9,9 +9,8 @@ use blixard_api::resources::Done;
 use serde_json::Value;
 
 use super::Reply;
-use super::gateway::Key;
 use super::openapi::of;
-use super::operation::{Operation, Scope, op};
+use super::operation::{Call, Operation, Scope, op};
 use orchestrator_service::resources::{Deletion, IfExists, Operations, Rules};
 use orchestrator_service::{ApiError, Caller, ListOptions, Node, Page};
 use orchestrator_state::Kind;
@@ -86,13 +85,8 @@ async fn list(
     (Operations::of(*kind).list)(&node, &caller, &list).await
 }
 
-async fn get(
-    node: State<Node>,
-    kind: Extension<Kind>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-) -> Result<Page, ApiError> {
-    (Operations::of(*kind).get)(&node, &caller, key).await
+async fn get(call: Call, kind: Extension<Kind>) -> Result<Page, ApiError> {
+    (Operations::of(*kind).get)(&call.node, &call.caller, call.key).await
 }
 
 async fn put(
@@ -109,14 +103,8 @@ async fn put(
         .map(Json)
 }
 
-async fn delete(
-    node: State<Node>,
-    kind: Extension<Kind>,
-    Extension(Key(key)): Extension<Key>,
-    how: Query<Deletion>,
-    options: Query<Options>,
-) -> Reply<Done> {
-    (Operations::of(*kind).delete)(&node, key, how.0, &options)
+async fn delete(call: Call, kind: Extension<Kind>, how: Query<Deletion>) -> Reply<Done> {
+    (Operations::of(*kind).delete)(&call.node, call.key, how.0, &call.options)
         .await
         .map(Json)
 }

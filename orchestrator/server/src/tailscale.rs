@@ -19,7 +19,7 @@ const REQUEST_WAIT_MAX: Duration = Duration::from_secs(10);
 const REQUEST_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const INVITATION_MINUTES: u64 = 5;
 
-/// Never returns.
+/// Returns at once without Tailscale.
 pub async fn serve(node: &Node, config: Option<&TailscaleConfig>) {
     while let Some(config) = config
         && let Err(why) = listen(node, config).await
@@ -27,7 +27,6 @@ pub async fn serve(node: &Node, config: Option<&TailscaleConfig>) {
         tracing::warn!("new nodes cannot find this one through Tailscale: {why}");
         sleep(RETRY_INTERVAL).await;
     }
-    std::future::pending::<()>().await;
 }
 
 async fn listen(node: &Node, config: &TailscaleConfig) -> Result<(), String> {

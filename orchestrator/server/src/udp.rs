@@ -37,17 +37,13 @@ struct Flow {
 /// Never returns.
 pub async fn serve(node: &Node) {
     let (known, mut listeners) = (node.cluster.known(), BTreeMap::new());
-    let mut changes = known.changes();
     loop {
         let ports = known.look(|state| state.udp_ports().clone());
         let start = |(port, target): &(NonZeroU16, (Name, NonZeroU16))| {
             Task::spawn(keep_listening(node.clone(), *port, target.clone()))
         };
         tasks::reconcile(&mut listeners, ports.clone().into_iter().collect(), start).await;
-        changes
-            .wait_for(|_| known.look(|state| *state.udp_ports() != ports))
-            .await
-            .ok();
+        known.until(|state| *state.udp_ports() != ports).await;
     }
 }
 
@@ -143,12 +139,12 @@ async fn forward(
             activity.notify_one();
         }
     };
-    let (known, mut changes) = (node.cluster.known(), node.cluster.known().changes());
+    let known = node.cluster.known();
     let ended = tokio::select! {
         ended = send => ended,
         ended = receive => ended,
         () = async { while timeout(FLOW_IDLE_MAX, activity.notified()).await.is_ok() {} } => Ok(()),
-        _ = changes.wait_for(|_| known.look(|state| state.vms.get(vm)?.runs_at()) != Some(endpoint.at)) => Ok(()),
+        () = known.until(|it| it.vms.get(vm).and_then(|it| it.runs_at()) != Some(endpoint.at)) => Ok(()),
     };
     ended.map_err(|it| it.to_string())
 }

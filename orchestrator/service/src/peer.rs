@@ -9,8 +9,11 @@ use hyper::Method;
 use orchestrator_cluster::raft::Cluster;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::{ApiError, Node, Result};
+
+const RESPONSE_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// Another node of the cluster.
 #[derive(Debug)]
@@ -31,23 +34,34 @@ impl<H, S> Node<H, S> {
         other.map(|it| Peer::new(&self.cluster, it)).transpose()
     }
 
-    /// The other nodes that are not lost.
-    pub(crate) fn peers(&self) -> Vec<Peer> {
-        let others = self.cluster.known().look(|state| {
-            let others = state
-                .nodes
-                .iter()
-                .filter(|(id, it)| **id != self.cluster.me && !it.is_lost);
-            Vec::from_iter(others.map(|it| *it.0))
-        });
-        others
-            .into_iter()
-            .flat_map(|it| Peer::new(&self.cluster, it))
-            .collect()
+    pub(crate) async fn ask_peers<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Vec<T> {
+        ask_all(&Peer::all(&self.cluster), path, body).await
     }
 }
 
+/// Leaves out the nodes that do not respond in time.
+pub(crate) async fn ask_all<T: DeserializeOwned>(
+    peers: &[Peer],
+    path: &str,
+    body: &Value,
+) -> Vec<T> {
+    let requests = peers
+        .iter()
+        .map(|it| tokio::time::timeout(RESPONSE_WAIT_MAX, it.send(Method::POST, path, body)));
+    let responses = futures_util::future::join_all(requests).await;
+    responses.into_iter().flatten().flatten().collect()
+}
+
 impl Peer {
+    /// The other nodes that are not lost.
+    pub(crate) fn all(cluster: &Cluster) -> Vec<Self> {
+        let others = cluster.known().look(|state| {
+            let present = state.nodes.iter().filter(|(_, node)| !node.is_lost);
+            Vec::from_iter(present.map(|(id, _)| *id).filter(|id| *id != cluster.me))
+        });
+        Vec::from_iter(others.into_iter().flat_map(|it| Self::new(cluster, it)))
+    }
+
     pub(crate) fn new(cluster: &Cluster, node: NodeId) -> Result<Self> {
         Ok(Self {
             node,

@@ -321,12 +321,7 @@ impl Node {
         is_done: impl Fn(&Vm) -> bool,
     ) -> Result<()> {
         let known = self.cluster.current().await?;
-        let mut changes = known.changes();
-        let done = async {
-            while !known.look(|state| state.vms.get(key).is_none_or(&is_done))
-                && changes.changed().await.is_ok()
-            {}
-        };
+        let done = known.until(|state| state.vms.get(key).is_none_or(&is_done));
         tokio::time::timeout(PAUSE_WAIT_MAX, done)
             .await
             .map_err(|_late| {

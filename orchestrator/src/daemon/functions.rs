@@ -15,7 +15,6 @@ use orchestrator_cluster::raft::Cluster;
 use orchestrator_network::Overlay;
 use orchestrator_node::functions::Functions;
 use orchestrator_node::functions::microvm::MicroVms;
-use orchestrator_node::functions::triggers::cron;
 use orchestrator_node::functions::triggers::jetstream::JetStream;
 use orchestrator_node::functions::triggers::spool::Spool;
 use orchestrator_node::storage::GlideFs;
@@ -79,18 +78,12 @@ pub(super) async fn assemble(
         .map_err(|error| folder_error(&directory, &error))
 }
 
-/// Does what can fail, and returns the loops, which never end. Call it after the node has joined.
+/// Does what can fail, and returns the Lambda API's listener. Call it after the node has joined.
 pub(super) async fn start(
     config: &FunctionsConfig,
     data: &Path,
     node: &Node,
-) -> Result<impl Future<Output = ()>, NodeError> {
-    let FunctionService {
-        runner,
-        microvms,
-        spool,
-        jetstream,
-    } = &node.functions;
+) -> Result<Option<TcpListener>, NodeError> {
     let mut lambda = None;
     if let Some(listen) = config.lambda_listen {
         if config.lambda_access_key.is_none() && !Qemu::wall_off().await {
@@ -102,28 +95,11 @@ pub(super) async fn start(
                 listen,
                 why: error.to_string(),
             })?;
-        lambda = Some(orchestrator_server::lambda::serve(
-            listener,
-            node.clone(),
-            config.lambda_access_key.clone(),
-        ));
+        lambda = Some(listener);
     }
-    spool
-        .recover()
-        .map_err(|error| folder_error(&data.join("functions/queue"), &error))?;
-    let logs = data.join("functions/logs.jsonl");
-    Ok(Box::pin(async move {
-        tokio::join!(
-            Box::pin(runner.keep_logs(&logs)),
-            Box::pin(orchestrator_server::ingress::serve_networks(node)),
-            runner.autoscale(),
-            microvms.keep_spares(&node.cluster),
-            cron::run(runner, orchestrator_runtime::clock::now_ms),
-            microvms.clean_up(&node.cluster),
-            OptionFuture::from(jetstream.as_ref().map(JetStream::run)),
-            OptionFuture::from(lambda),
-        );
-    }))
+    let recovered = node.functions.spool.recover();
+    recovered.map_err(|error| folder_error(&data.join("functions/queue"), &error))?;
+    Ok(lambda)
 }
 
 /// For tests of the rest of the service.

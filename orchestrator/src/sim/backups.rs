@@ -9,7 +9,8 @@ use blixard_api::resources::Snapshot;
 use blixard_api::volume::SnapshotAction;
 use orchestrator_node::snapshots::Snapshots;
 use orchestrator_node::storage::Storage as _;
-use orchestrator_service::{ApiError, BackupBackend, Backups, VmBackup};
+use orchestrator_service::ApiError;
+use orchestrator_service::controllers::backups::{Backend as BackupBackend, Backups, VmBackup};
 use orchestrator_state::{AutomationChange, Change, Kind};
 use serde_json::{from_value, json};
 

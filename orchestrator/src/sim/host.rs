@@ -1,6 +1,7 @@
 //! A simulated node as its guard sees it, with a clock that drifts.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::model::Generation;
@@ -17,12 +18,12 @@ pub(super) struct SimHost {
     booted: Instant,
     /// Speed of the guard's clock, in percent of the clocks that time a failover.
     clock_percent: u32,
-    granted: RefCell<(Lease<Duration>, Roster)>,
+    granted: RefCell<(Lease<Duration>, Arc<Roster>)>,
 }
 
 impl SimHost {
     pub(super) fn new(here: Here, clock_percent: u32) -> Self {
-        let granted = RefCell::new((Lease::Until(LEASE), Roster::default()));
+        let granted = RefCell::new((Lease::Until(LEASE), Arc::default()));
         Self {
             here,
             booted: Instant::now(),
@@ -42,7 +43,7 @@ impl Host for SimHost {
         self.booted.elapsed() * self.clock_percent / 100
     }
 
-    fn lease(&self) -> (Lease<Duration>, Roster) {
+    fn lease(&self) -> (Lease<Duration>, Arc<Roster>) {
         self.granted.borrow().clone()
     }
 

@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,11 +20,10 @@ use blixard_api::platform::{Feature, Platform, Vmm};
 
 use tokio::time::Instant;
 
-use super::qemu::fencing::{self, QemuFencing};
-use super::qemu::{Accelerator, Qemu};
+use super::qemu::{Accelerator, Qemu, fencing, folders};
 use super::runner::{self, Runner};
-use super::{Fencing, Instance, sandbox, shares};
-use crate::driver::Result;
+use super::{Instance, process, sandbox, shares};
+use crate::Result;
 use orchestrator_runtime::program;
 
 /// The oldest versions that the drivers work with.
@@ -146,10 +145,10 @@ impl std::ops::Deref for Drivers {
     }
 }
 
-/// Fences the VMs of all drivers.
+/// Fences the VMs of all drivers for the guard. It works while the daemon is down or stuck.
 pub struct NodeFencing {
-    qemu: QemuFencing,
-    runners: QemuFencing,
+    vms: PathBuf,
+    runners: PathBuf,
     /// The directories whose process was alive, and when the set was last emptied.
     alive: RefCell<(BTreeSet<OsString>, Instant)>,
 }
@@ -157,50 +156,44 @@ pub struct NodeFencing {
 impl NodeFencing {
     pub fn new(data: &Path) -> Self {
         Self {
-            qemu: QemuFencing {
-                vms: data.join("vms"),
-            },
-            runners: QemuFencing {
-                vms: data.join(runner::DIRECTORY),
-            },
+            vms: data.join("vms"),
+            runners: data.join(runner::DIRECTORY),
             alive: RefCell::new((BTreeSet::new(), Instant::now())),
         }
     }
 
-    fn supervised(&self, instance: &Instance) -> Option<runner::Supervised> {
-        runner::Supervised::open(fencing::directory(&self.runners.vms, instance)).ok()
-    }
-}
-
-impl Fencing for NodeFencing {
     /// Finds a new instance at once. It may still list one for a while after its process has exited, which is harmless.
-    fn instances(&self) -> Vec<Instance> {
+    pub fn instances(&self) -> Vec<Instance> {
         let (alive, since) = &mut *self.alive.borrow_mut();
         if since.elapsed() > ALIVE_AGE_MAX {
             (*alive, *since) = (BTreeSet::new(), Instant::now());
         }
-        let mut is_alive = |directory: &Path| {
-            alive.contains(directory.as_os_str())
-                || fencing::is_alive(directory) && alive.insert(directory.into())
-        };
-        [
-            self.qemu.instances_if(&mut is_alive),
-            self.runners.instances_if(&mut is_alive),
-        ]
-        .concat()
+        let all = [&self.vms, &self.runners].map(|it| folders(it).unwrap_or_default());
+        // A process that cannot be checked counts as alive.
+        let all = all.into_iter().flatten().filter(|(.., path)| {
+            alive.contains(path.as_os_str())
+                || !matches!(process::of(path), Ok(None)) && alive.insert(path.into())
+        });
+        Vec::from_iter(all.map(|(name, generation, _)| Instance { name, generation }))
     }
 
-    async fn pause(&self, instance: &Instance) -> Result<bool> {
-        match self.supervised(instance) {
-            Some(vm) => Ok(vm.fence()?),
-            None => self.qemu.pause(instance).await,
+    /// Returns whether the guest was running.
+    pub async fn pause(&self, instance: &Instance) -> Result<bool> {
+        match runner::Supervised::open(directory(&self.runners, instance)) {
+            Ok(vm) => Ok(vm.fence()?),
+            Err(_) => fencing::pause(&directory(&self.vms, instance)).await,
         }
     }
 
-    async fn resume(&self, instance: &Instance) -> Result<bool> {
-        match self.supervised(instance) {
-            Some(vm) => Ok(vm.unfence()?),
-            None => self.qemu.resume(instance).await,
+    /// Resumes a guest that only [`Self::pause`] has paused. Returns whether it did.
+    pub async fn resume(&self, instance: &Instance) -> Result<bool> {
+        match runner::Supervised::open(directory(&self.runners, instance)) {
+            Ok(vm) => Ok(vm.unfence()?),
+            Err(_) => fencing::resume(&directory(&self.vms, instance)).await,
         }
     }
+}
+
+fn directory(parent: &Path, instance: &Instance) -> PathBuf {
+    parent.join(format!("{}.{}", instance.name, instance.generation))
 }

@@ -9,7 +9,6 @@
 
 mod boot_failure;
 pub mod clones;
-mod driver;
 pub mod drivers;
 pub mod log;
 pub mod memory;
@@ -34,8 +33,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::memory::{Capture, Paging};
 
-pub use driver::DriverError;
 pub use qmp::STALL_MAX;
+
+type Result<T = (), E = HypervisorError> = std::result::Result<T, E>;
 
 /// A VM process on this node, possibly started by an earlier daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,6 +58,13 @@ pub enum Status {
     Off,
     /// A vCPU has failed. Treated as a crash.
     Broken,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StartMode {
+    Boot,
+    /// Wait for saved or migrated memory.
+    Incoming,
 }
 
 /// A VM's cumulative usage and current activity.
@@ -158,57 +165,53 @@ impl From<io::Error> for HypervisorError {
 /// Starts and stops VMs. They outlive this process and are rediscovered after a restart. Every operation may be
 /// retried.
 pub trait Hypervisor {
-    async fn list(&self) -> Result<Vec<VmInstance>, HypervisorError>;
+    async fn list(&self) -> Result<Vec<VmInstance>>;
 
     fn capabilities(&self) -> Capabilities;
 
     /// Returns a requirement of the VM that this node lacks and another node might meet. An error means unknown.
-    async fn lacks(&self, spec: &VmSpec) -> Result<Option<String>, HypervisorError>;
+    async fn lacks(&self, spec: &VmSpec) -> Result<Option<String>>;
 
     /// Starts a VM whose disks are open. Console output is captured from the first byte.
-    async fn start(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError>;
+    async fn start(&self, spec: &VmSpec, generation: Generation) -> Result;
 
     /// Presses the virtual power button. The guest may ignore it.
-    async fn power_down(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
+    async fn power_down(&self, machine: &VmInstance) -> Result;
 
     /// Kills the VM immediately, like a power cut.
-    async fn end(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
+    async fn end(&self, machine: &VmInstance) -> Result;
 
     /// Deletes the local files of a VM that no longer exists.
-    async fn forget(&self, name: &Name) -> Result<(), HypervisorError>;
+    async fn forget(&self, name: &Name) -> Result;
 
-    async fn pause(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
+    async fn pause(&self, machine: &VmInstance) -> Result;
 
     /// Starts a migration target, which differs from the source only in its generation.
-    async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError>;
+    async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result;
 
     /// Streams the VM's memory to the target over `line`. Returns once the VM is paused and the remainder can be sent
     /// within `downtime_max`.
-    async fn send<L>(
-        &self,
-        machine: &VmInstance,
-        line: L,
-        downtime_max: Duration,
-    ) -> Result<(), HypervisorError>
+    async fn send<L>(&self, machine: &VmInstance, line: L, downtime_max: Duration) -> Result
     where
         L: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
     /// Sends the remaining state, after which the VM continues on the target.
-    async fn finish_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
+    async fn finish_sending(&self, machine: &VmInstance) -> Result;
 
     /// Loads saved memory into a waiting instance. The VM stays paused, as it was when saved.
-    async fn recall(
-        &self,
-        machine: &VmInstance,
-        memory: impl AsyncRead + Unpin + Send,
-    ) -> Result<(), HypervisorError>;
+    async fn recall(&self, machine: &VmInstance, memory: impl AsyncRead + Unpin + Send) -> Result;
 
     /// Cancels the migration and resumes the VM here.
-    async fn give_up_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
+    async fn give_up_sending(&self, machine: &VmInstance) -> Result;
 
-    async fn activity(&self, machine: &VmInstance) -> Result<Activity, HypervisorError>;
+    async fn activity(&self, machine: &VmInstance) -> Result<Activity>;
 
-    async fn resume(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
+    async fn resume(&self, machine: &VmInstance) -> Result;
+
+    /// Returns when [`Hypervisor::list`] may have a new result. A driver need not notice every change.
+    async fn changed(&self) {
+        std::future::pending::<()>().await;
+    }
 
     /// The VMs that have files on this node, such as a console log or a cloud-init drive.
     fn remembered(&self) -> std::collections::BTreeSet<Name> {
@@ -236,7 +239,7 @@ pub trait Hypervisor {
         spec: &VmSpec,
         generation: Generation,
         _devices: &Devices,
-    ) -> Result<(), HypervisorError> {
+    ) -> Result {
         self.start(spec, generation).await
     }
 
@@ -246,7 +249,7 @@ pub trait Hypervisor {
         spec: &VmSpec,
         generation: Generation,
         _devices: &Devices,
-    ) -> Result<(), HypervisorError> {
+    ) -> Result {
         self.receive(spec, generation).await
     }
 
@@ -330,7 +333,7 @@ pub trait Hypervisor {
         _instance: &VmInstance,
         _spec: &VmSpec,
         _devices: &Devices,
-    ) -> Result<(), HypervisorError> {
+    ) -> Result {
         Err(io::Error::from(io::ErrorKind::Unsupported).into())
     }
 
@@ -339,7 +342,7 @@ pub trait Hypervisor {
     }
 
     /// For a paused instance whose [`Hypervisor::paging`] is not a stream.
-    async fn capture(&self, _instance: &VmInstance) -> Result<Capture, HypervisorError> {
+    async fn capture(&self, _instance: &VmInstance) -> Result<Capture> {
         Err(io::Error::from(io::ErrorKind::Unsupported).into())
     }
 
@@ -354,15 +357,6 @@ pub trait Hypervisor {
 pub struct Instance {
     pub name: Name,
     pub generation: Generation,
-}
-
-/// The part of a hypervisor driver that the guard process uses. It must work while the daemon is down or stuck.
-pub trait Fencing {
-    fn instances(&self) -> Vec<Instance>;
-    /// Returns whether the guest was running.
-    async fn pause(&self, instance: &Instance) -> Result<bool, DriverError>;
-    /// Resumes a guest that only [`Fencing::pause`] has paused. Returns whether it did.
-    async fn resume(&self, instance: &Instance) -> Result<bool, DriverError>;
 }
 
 #[cfg(test)]

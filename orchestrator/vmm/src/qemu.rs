@@ -8,7 +8,7 @@ mod command_line;
 mod device_state;
 mod driver;
 pub(super) mod events;
-pub mod fencing;
+pub(crate) mod fencing;
 mod files;
 mod firewall;
 mod hotplug;
@@ -23,17 +23,15 @@ use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use blixard_api::client::Stream;
 use blixard_api::model::{Generation, Name, OnPartition, VmSpec};
 use serde_json::json;
 use tokio::net::{TcpStream, UnixStream};
 
 use super::{
-    Capabilities, Devices, DriverError, HypervisorError, Status, VmInstance, boot_failure, log,
-    process, qmp, sandbox, shares, socket,
+    Devices, HypervisorError, Status, VmInstance, log, process, qmp, sandbox, shares, socket,
 };
+use crate::Result;
 pub use blixard_api::config::Accelerator;
-use blixard_api::definition::Hardware;
 pub use command_line::serial;
 pub(super) use command_line::{CLOUD_INIT, nbd_blockdev};
 
@@ -51,7 +49,6 @@ const WALL_RETRY: Duration = Duration::from_secs(60);
 pub(super) const RUNS_ON: &str = "runs-on";
 /// Holds the length of the console log at the start of the instance.
 pub(crate) const LOG_START: &str = "log-start";
-const LOG_CHUNK_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs the VMs of one node.
 #[derive(Clone, Debug)]
@@ -107,18 +104,13 @@ impl Qemu {
         log::end(&self.log(name), bytes_max)
     }
 
-    /// Whether the console log is that of an earlier VM with this name.
-    pub(crate) fn has_foreign_log(&self, name: &Name, created_ms: u64) -> bool {
-        log::is_foreign(&self.log(name), created_ms)
-    }
-
     /// Connects to a guest port and waits until the guest accepts.
     pub async fn enter(
         &self,
         name: &Name,
         (generation, port): (Generation, NonZeroU16),
     ) -> Result<TcpStream, HypervisorError> {
-        Ok(ports::enter(&self.folder(name, generation), port).await?)
+        ports::enter(&self.folder(name, generation), port).await
     }
 
     pub(super) fn log(&self, name: &Name) -> PathBuf {
@@ -150,7 +142,7 @@ impl Qemu {
     pub(super) async fn list_with(
         &self,
         events: Option<&events::Events>,
-    ) -> Result<Vec<VmInstance>, DriverError> {
+    ) -> Result<Vec<VmInstance>> {
         let folders = self.folders().map_err(failed(&self.machines))?;
         if !folders.is_empty() && jail::is_available() {
             // After a failure, guests keep the earlier resolvers.
@@ -189,12 +181,12 @@ impl Qemu {
         spec: &VmSpec,
         generation: Generation,
         devices: &Devices,
-    ) -> Result<PathBuf, DriverError> {
+    ) -> Result<PathBuf> {
         let folder = self.folder(&spec.name, generation);
         let leftovers = self.folders().map_err(failed(&self.machines))?;
         for (_, _, path) in leftovers.iter().filter(|(name, ..)| *name == spec.name) {
             if process::of(path).map_err(failed(path))?.is_some() {
-                return Err(DriverError::Failed(format!(
+                return Err(HypervisorError(format!(
                     "VM `{}` already exists",
                     spec.name
                 )));
@@ -215,115 +207,6 @@ impl Qemu {
             std::fs::write(folder.join(CLOUD_INIT), drive).map_err(failed(&folder))?;
         }
         Ok(folder)
-    }
-}
-
-impl Qemu {
-    pub(super) fn native_hardware(&self) -> Hardware {
-        command_line::default_hardware(self.version, self.accelerator)
-    }
-
-    pub(super) fn limits(&self) -> Capabilities {
-        Capabilities {
-            cpus_max: command_line::CPUS_MAX,
-        }
-    }
-
-    pub(super) async fn missing_file(&self, spec: &VmSpec) -> Result<Option<String>, DriverError> {
-        for path in [&spec.kernel, &spec.initrd].into_iter().flatten() {
-            if let Some(why) = files::look(path).await? {
-                return Ok(Some(format!("{}: {why}", path.display())));
-            }
-        }
-        Ok(None)
-    }
-
-    pub(super) fn names_with_files(&self) -> std::collections::BTreeSet<Name> {
-        let logs = std::fs::read_dir(&self.logs)
-            .into_iter()
-            .flatten()
-            .flatten();
-        let logs =
-            logs.filter_map(|it| it.file_name().to_str()?.split_once(".log")?.0.parse().ok());
-        self.folders()
-            .into_iter()
-            .flatten()
-            .map(|it| it.0)
-            .chain(logs)
-            .collect()
-    }
-
-    pub(super) async fn delete_files(&self, name: &Name) -> Result<(), DriverError> {
-        // Remove the directories of instances that exited on their own.
-        let leftovers = self.folders().map_err(failed(&self.machines))?;
-        for (_, _, path) in leftovers.iter().filter(|(it, ..)| it == name) {
-            if process::of(path).map_err(failed(path))?.is_none() {
-                std::fs::remove_dir_all(path).map_err(failed(path))?;
-            }
-        }
-        sandbox::sweep(&self.machines);
-        let log = self.log(name);
-        log::delete(&log).map_err(failed(&log))
-    }
-
-    pub(super) async fn read_log(&self, name: &Name, bytes_max: u64) -> std::io::Result<Vec<u8>> {
-        let (qemu, name) = (self.clone(), name.clone());
-        tokio::task::spawn_blocking(move || qemu.said(&name, bytes_max)).await?
-    }
-
-    pub(super) async fn read_log_from(
-        &self,
-        name: &Name,
-        generation: Generation,
-        offset: Option<u64>,
-    ) -> std::io::Result<(Vec<u8>, u64)> {
-        let (log, start) = (
-            self.log(name),
-            self.folder(name, generation).join(LOG_START),
-        );
-        tokio::task::spawn_blocking(move || {
-            let offset = offset.or_else(|| std::fs::read_to_string(start).ok()?.parse().ok());
-            log::since(
-                &log,
-                offset.ok_or(std::io::ErrorKind::NotFound)?,
-                LOG_CHUNK_BYTES_MAX,
-            )
-        })
-        .await?
-    }
-
-    pub(super) async fn plug_disks(
-        &self,
-        instance: &VmInstance,
-        spec: &VmSpec,
-        devices: &Devices,
-    ) -> Result<(), DriverError> {
-        hotplug::change_disks(&self.folder_of(instance), &self.disks, spec, devices).await
-    }
-
-    pub(super) fn boot_failure(&self, machine: &VmInstance) -> Option<String> {
-        boot_failure::find(&self.folder_of(machine), &self.log(&machine.name))
-    }
-
-    pub(super) async fn open_port(
-        &self,
-        name: &Name,
-        generation: Generation,
-        port: NonZeroU16,
-    ) -> std::io::Result<Stream> {
-        let stream = ports::try_connect(&self.folder(name, generation), port).await;
-        Ok(Box::new(stream.map_err(std::io::Error::other)?))
-    }
-
-    pub(super) async fn open_udp_port(
-        &self,
-        name: &Name,
-        generation: Generation,
-        port: NonZeroU16,
-    ) -> std::io::Result<u16> {
-        ports::forward_udp(&self.folder(name, generation), port)
-            .await
-            .map_err(std::io::Error::other)
     }
 }
 
@@ -379,6 +262,6 @@ pub fn version(program: &str) -> (u32, u32) {
     command_line::version(&said.unwrap_or_default()).unwrap_or_default()
 }
 
-fn failed(path: &Path) -> impl Fn(std::io::Error) -> DriverError {
-    move |error| DriverError::Failed(format!("{}: {error}", path.display()))
+fn failed(path: &Path) -> impl Fn(std::io::Error) -> HypervisorError {
+    move |error| HypervisorError(format!("{}: {error}", path.display()))
 }

@@ -10,7 +10,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
 use super::socket;
-use crate::DriverError;
+use crate::HypervisorError;
+use crate::Result;
 
 /// QEMU answers at once, unless it hangs.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -19,16 +20,12 @@ pub const STALL_MAX: Duration = Duration::from_secs(120);
 const LINE_BYTES_MAX: u64 = 16 << 20;
 
 /// Sends one command over a new connection.
-pub(super) async fn tell(
-    folder: &Path,
-    command: &str,
-    arguments: Value,
-) -> Result<Value, DriverError> {
+pub(super) async fn tell(folder: &Path, command: &str, arguments: Value) -> Result<Value> {
     exchange(folder, "qmp", None, command, arguments).await
 }
 
 /// Sends a command over the guard's own monitor socket.
-pub(super) async fn as_guard(folder: &Path, command: &str) -> Result<Value, DriverError> {
+pub(super) async fn as_guard(folder: &Path, command: &str) -> Result<Value> {
     exchange(folder, "guard", None, command, json!({})).await
 }
 
@@ -38,7 +35,7 @@ pub(super) async fn tell_with(
     given: Given<'_>,
     command: &str,
     arguments: Value,
-) -> Result<Value, DriverError> {
+) -> Result<Value> {
     exchange(folder, "qmp", given, command, arguments).await
 }
 
@@ -48,7 +45,7 @@ pub(super) async fn with_file(
     file: BorrowedFd<'_>,
     command: &str,
     arguments: impl FnOnce(String) -> Value,
-) -> Result<Value, DriverError> {
+) -> Result<Value> {
     let exchange = async {
         let mut lines = BufReader::new(connect(directory, "qmp").await?);
         say(&mut lines, "qmp_capabilities", json!({})).await?;
@@ -62,7 +59,7 @@ pub(super) async fn with_file(
     let response = tokio::time::timeout(STALL_MAX, exchange).await;
     response
         .unwrap_or_else(|late| Err(late.into()))
-        .map_err(|error| DriverError::Failed(format!("{command}: {error}")))
+        .map_err(|error| HypervisorError(format!("{command}: {error}")))
 }
 
 /// Sends one command over a connection that has not been used yet.
@@ -80,7 +77,7 @@ async fn exchange(
     given: Given<'_>,
     command: &str,
     arguments: Value,
-) -> Result<Value, DriverError> {
+) -> Result<Value> {
     let is_patient = way == "qmp"
         && (matches!(
             command,
@@ -106,8 +103,10 @@ async fn exchange(
         exchange,
     )
     .await;
-    let said = said.map_err(|_late| DriverError::Unresponsive(command.to_owned()))?;
-    said.map_err(|error| DriverError::Failed(format!("{command}: {error}")))
+    // The command may still take effect.
+    let said =
+        said.map_err(|_late| HypervisorError(format!("{command}: QEMU is not responding")))?;
+    said.map_err(|error| HypervisorError(format!("{command}: {error}")))
 }
 
 /// Waits for as long as the socket's backlog is full. The caller sets a timeout.

@@ -32,9 +32,9 @@ use tokio::io::AsyncRead;
 use tokio::process::Command;
 
 use super::qemu::{self, Qemu};
-use super::{Activity, Devices, DriverError, VmInstance, log, pages, process, sandbox};
-use crate::driver::{Driver, Result, StartMode};
+use super::{Activity, Devices, HypervisorError, VmInstance, log, pages, process, sandbox};
 use crate::memory::{Capture, Paging};
+use crate::{Result, StartMode};
 use instance::Marker;
 pub(super) use instance::Supervised;
 
@@ -93,7 +93,7 @@ impl Runner {
             .filter(|it| it.0 == *name)
         {
             if process::of(&directory)?.is_none() {
-                self.kill(&VmInstance {
+                self.end(&VmInstance {
                     name: name.clone(),
                     generation,
                     status: super::Status::Off,
@@ -125,10 +125,8 @@ impl Runner {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-impl Driver for Runner {
-    async fn start(
+    pub(super) async fn launch(
         &self,
         spec: &VmSpec,
         generation: Generation,
@@ -171,7 +169,7 @@ impl Driver for Runner {
         Ok(())
     }
 
-    async fn power_down(&self, vm: &VmInstance) -> Result {
+    pub(super) async fn power_down(&self, vm: &VmInstance) -> Result {
         // A guest that cannot be told is killed after its `stop_wait_s`, like one that ignores the power button.
         if let Err(error) = self.open(vm)?.request_shutdown().await {
             tracing::debug!(vm = %vm.name, %error, "cannot ask the guest to shut down");
@@ -179,7 +177,7 @@ impl Driver for Runner {
         Ok(())
     }
 
-    async fn kill(&self, vm: &VmInstance) -> Result {
+    pub(super) async fn end(&self, vm: &VmInstance) -> Result {
         match self.open(vm) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             opened => opened?.kill().await?,
@@ -190,16 +188,16 @@ impl Driver for Runner {
         Ok(())
     }
 
-    async fn pause(&self, vm: &VmInstance) -> Result {
+    pub(super) async fn pause(&self, vm: &VmInstance) -> Result {
         Ok(self.open(vm)?.pause().await?)
     }
 
-    async fn resume(&self, vm: &VmInstance) -> Result {
+    pub(super) async fn resume(&self, vm: &VmInstance) -> Result {
         self.migrations().remove(&vm.generation);
         Ok(self.open(vm)?.resume().await?)
     }
 
-    async fn activity(&self, vm: &VmInstance) -> Result<Activity> {
+    pub(super) async fn activity(&self, vm: &VmInstance) -> Result<Activity> {
         let vm = self.open(vm)?;
         tokio::task::spawn_blocking(move || Ok(vm.activity()?))
             .await
@@ -207,7 +205,7 @@ impl Driver for Runner {
     }
 
     /// A paused VM is being suspended, and a running one migrated.
-    async fn send(
+    pub(super) async fn send(
         &self,
         vm: &VmInstance,
         line: impl ReadWrite + 'static,
@@ -220,7 +218,7 @@ impl Driver for Runner {
             let switchover = cloud_hypervisor::send(&source, Box::new(line), downtime_max).await?;
             self.migrations().insert(vm.generation, switchover);
         } else {
-            return Err(DriverError::Unsupported(format!(
+            return Err(HypervisorError(format!(
                 "{} cannot migrate live",
                 source.launch.vmm
             )));
@@ -229,32 +227,40 @@ impl Driver for Runner {
         Ok(source.request(supervisor::FLUSH).await?)
     }
 
-    async fn finish_sending(&self, vm: &VmInstance) -> Result {
+    pub(super) async fn finish_sending(&self, vm: &VmInstance) -> Result {
         let Some(switchover) = self.migrations().remove(&vm.generation) else {
             return Ok(());
         };
         Ok(switchover.finish().await?)
     }
 
-    async fn load(&self, vm: &VmInstance, memory: impl AsyncRead + Unpin + Send) -> Result {
+    pub(super) async fn recall(
+        &self,
+        vm: &VmInstance,
+        memory: impl AsyncRead + Unpin + Send,
+    ) -> Result {
         Ok(snapshot::load(&self.open(vm)?, memory).await?)
     }
 
-    fn paging(&self, vm: &VmInstance) -> io::Result<Paging> {
+    pub(super) fn paging(&self, vm: &VmInstance) -> io::Result<Paging> {
         match self.open(vm)?.launch.vmm {
             Vmm::Firecracker => self.layout.find_paging(vm),
             _ => Ok(Paging::Stream("only QEMU and Firecracker save by pages")),
         }
     }
 
-    async fn capture(&self, vm: &VmInstance) -> Result<Capture> {
+    pub(super) async fn capture(&self, vm: &VmInstance) -> Result<Capture> {
         let source = self.open(vm)?;
         let capture = snapshot::capture(&source, &self.layout).await?;
         source.request(supervisor::FLUSH).await?;
         Ok(capture)
     }
 
-    async fn connect_agent(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
+    pub(super) async fn connect_agent(
+        &self,
+        name: &Name,
+        generation: Generation,
+    ) -> io::Result<Stream> {
         Ok(Box::new(
             Supervised::open(self.layout.folder(name, generation))?
                 .connect_agent()
@@ -262,7 +268,11 @@ impl Driver for Runner {
         ))
     }
 
-    async fn connect_migration(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
+    pub(super) async fn connect_migration(
+        &self,
+        name: &Name,
+        generation: Generation,
+    ) -> io::Result<Stream> {
         cloud_hypervisor::receive(Supervised::open(self.layout.folder(name, generation))?).await
     }
 }

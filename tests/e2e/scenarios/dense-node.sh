@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # One node of three runs hundreds of small VMs on a named network, through bursts of commands, a lost quorum and its own
-# loss. It prints the time of each step and of a single start, and what the idle node uses.
+# loss. It prints the time of each step and of a single start, and what the idle node uses. The daemon and its guard must not
+# wake up more than twice as often as with ten VMs.
 # The argument is the number of VMs. CLIENTS sets how many commands run at once.
 # shellcheck source=tests/e2e/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
@@ -14,8 +15,9 @@ timed() {
     "${@:2}"
     echo "$1: $((SECONDS - began)) s"
 }
+# for_each_fork ARGUMENTS...: FIRST and LAST select some of them.
 for_each_fork() {
-    seq -f 'fork-%g' $((COUNT - 1)) | xargs -P "${CLIENTS:-40}" -n 1 blixard vm "$@" 2>&1 >/dev/null | sed -E '/^(fork-[0-9]+: [a-z]+)*$/d' >&2
+    seq -f 'fork-%g' "${FIRST:-1}" "${LAST:-$((COUNT - 1))}" | xargs -P "${CLIENTS:-40}" -n 1 blixard vm "$@" 2>&1 >/dev/null | sed -E '/^(fork-[0-9]+: [a-z]+)*$/d' >&2
 }
 # runs COUNT NODES: that many VMs run, all on nodes that match the pattern.
 runs() {
@@ -24,20 +26,29 @@ runs() {
     ((running == $1)) || { sleep 2; fail "$running of $1 VMs run"; }
 }
 hypervisors() { pgrep -r R,S,D qemu-system | sort; }
-# cpu_ticks PROGRAM: the CPU time of those processes of node 1, in hundredths of a second.
-cpu_ticks() {
-    ip netns pids n1 | sed 's|.*|/proc/&/stat|' | { xargs cat 2>/dev/null || true; } |
-        awk -v name="($1" 'index($2, name) == 1 { sum += $14 + $15 + $16 + $17 } END { print sum + 0 }'
+# sum_of PATTERN FILE PROGRAM: runs awk on that file of each of node 1's processes whose command line matches.
+sum_of() {
+    local pid
+    for pid in $(grep -Fxf <(ip netns pids n1) <(pgrep -f "$1")); do compgen -G "/proc/$pid/$2"; done |
+        { xargs -r cat 2>/dev/null || true; } | awk "$3"' END { print sum + 0 }'
 }
+# shellcheck disable=SC2016 # These are fields of awk.
+cpu_ticks() { sum_of "^[^ ]*$1" stat '{ sum += $14 + $15 + $16 + $17 }'; }
+# shellcheck disable=SC2016
+wake_ups() { sum_of 'blixardd --(data|guard)' 'task/*/status' '$1 == "voluntary_ctxt_switches:" { sum += $2 }'; }
 
-report_idle_cpu() {
+# report_idle VMS: sets `woken` to the wake-ups per second.
+report_idle() {
     local program seconds=20
     local -A before
     sleep 10
     for program in blixardd glidefs qemu; do before[$program]=$(cpu_ticks $program); done
+    woken=$(wake_ups)
     sleep $seconds
+    woken=$((($(wake_ups) - woken) / seconds))
+    echo "wake-ups with $1 idle VMs: $woken a second"
     for program in blixardd glidefs qemu; do
-        echo "idle $program: $(jq -n "($(cpu_ticks $program) - ${before[$program]}) / $seconds") % of a core"
+        echo "$program with $1 idle VMs: $(jq -n "($(cpu_ticks $program) - ${before[$program]}) / $seconds") % of a core"
     done
 }
 
@@ -70,9 +81,13 @@ blixard vm create source --image halt --memory 32 --network dense
 blixard vm snapshot create source halted --with-memory
 report_start 1
 
-timed fork for_each_fork fork --snapshot halted --with-memory source
+LAST=9 for_each_fork fork --snapshot halted --with-memory source
+report_idle 10
+woken_by_few=$woken
+FIRST=10 timed fork for_each_fork fork --snapshot halted --with-memory source
 runs "$COUNT" n1
-report_idle_cpu
+report_idle "$COUNT"
+((0 < woken && woken <= 2 * woken_by_few)) || fail 'idle VMs wake the daemon too often'
 report_start "$COUNT"
 
 timed suspend for_each_fork suspend

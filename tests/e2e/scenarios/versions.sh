@@ -74,6 +74,7 @@ check_builds() {
         changed=$(write_version site/app "$version")
         template=$(blixard --json image build site site --memory 160M | jq -r .template_vm)
         ((version == 1)) || within_limit "template $version stored" "$(stored_kib "$template")" "$changed"
+        ((version == 1)) || [[ ! -e store/nbd/$template/boot ]] || prints '' ls "store/nbd/$template/boot"
     done
     check_disk site
     exits 1 grep -q 'a deleted secret' exported

@@ -189,7 +189,10 @@ impl Log {
         blocking(work)
     }
 
-    fn entries(&self, range: impl RangeBounds<u64>) -> Result<Vec<Entry<Types>>, redb::Error> {
+    pub(super) fn entries(
+        &self,
+        range: impl RangeBounds<u64>,
+    ) -> Result<Vec<Entry<Types>>, redb::Error> {
         let entries = self.file.begin_read()?.open_table(ENTRIES)?;
         let found = entries.range::<u64>(range)?;
         let entries = found.map(|entry| decode(entry?.1.value()).map_err(redb::Error::Io));

@@ -59,6 +59,12 @@ impl Replica {
         self.revision.subscribe()
     }
 
+    /// Returns once the condition holds. It is checked at each change, so it must be short.
+    pub async fn until(&self, condition: impl Fn(&State) -> bool) {
+        let mut changes = self.changes();
+        while !self.look(&condition) && changes.changed().await.is_ok() {}
+    }
+
     pub fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let outcome = change(&mut state);
@@ -83,10 +89,10 @@ pub(super) struct StateMachine {
 }
 
 /// A snapshot, as stored and as sent to a lagging node.
-#[derive(Serialize, Deserialize)]
-struct Stand<S = State> {
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Stand {
     meta: SnapshotMeta<NodeId, BasicNode>,
-    state: S,
+    pub(super) state: State,
 }
 
 /// The cluster's schema is too new: applying further entries would make this replica diverge.
@@ -114,10 +120,7 @@ impl Stand {
 impl StateMachine {
     /// Loads the latest snapshot; Raft replays the later entries.
     pub(super) fn open(log: Log) -> Result<Self, String> {
-        let stored = log.raw_fact(SNAPSHOT).map_err(|error| error.to_string())?;
-        let stand = stored.as_deref().map(read).transpose();
-        let stand = stand.map_err(|error| error.to_string())?;
-        let (meta, state) = stand.map_or_else(Default::default, |it| (it.meta, it.state));
+        let Stand { meta, state } = load(&log).map_err(|error| error.to_string())?;
         Ok(Self {
             log,
             replica: Arc::new(Replica::of(state)),
@@ -172,24 +175,8 @@ impl RaftStateMachine<Types> for StateMachine {
             last_membership: self.membership.clone(),
             snapshot_id: self.applied.map_or(0, |it| it.index).to_string(),
         };
-        let stored = |state: &State| {
-            encoding::encode(
-                &Stand {
-                    meta: meta.clone(),
-                    state,
-                },
-                state,
-            )
-        };
-        SnapshotWriter {
-            log: self.log.clone(),
-            bytes: self
-                .replica
-                .scan(stored)
-                .await
-                .expect("the state is serializable"),
-            meta,
-        }
+        let log = self.log.clone();
+        SnapshotWriter { log, meta }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Stored<Box<Vec<u8>>> {
@@ -235,22 +222,54 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 }
 
-/// Saves the state captured when the snapshot was requested.
+/// Builds a snapshot from the previous one and the log. That takes a second copy of the state, but no write waits for it.
 #[derive(Debug)]
 pub(super) struct SnapshotWriter {
     log: Log,
     meta: SnapshotMeta<NodeId, BasicNode>,
-    bytes: Vec<u8>,
 }
 
 impl RaftSnapshotBuilder<Types> for SnapshotWriter {
     async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
-        keep(&self.log, &self.meta, self.bytes.clone()).await?;
-        Ok(Snapshot {
-            meta: self.meta.clone(),
-            snapshot: Box::new(self.bytes.clone()),
-        })
+        let build = || {
+            let mut stand = replay(&self.log, self.meta.last_log_id.map_or(0, |it| it.index))?;
+            // A newer snapshot may have arrived from the leader meanwhile.
+            if stand.meta.last_log_id < self.meta.last_log_id {
+                stand.meta = self.meta.clone();
+            }
+            let bytes = encoding::encode(&stand, &stand.state).map_err(|it| AnyError::new(&it))?;
+            Ok::<_, AnyError>((stand.meta, bytes))
+        };
+        let (meta, bytes) =
+            blocking(build).map_err(|it| StorageIOError::write_snapshot(None, it))?;
+        keep(&self.log, &meta, bytes.clone()).await?;
+        let snapshot = Box::new(bytes);
+        Ok(Snapshot { meta, snapshot })
     }
+}
+
+/// The stored snapshot, with the entries up to the index `last` added to its state.
+pub(super) fn replay(log: &Log, last: u64) -> Result<Stand, AnyError> {
+    // Entries first: one is purged only after a snapshot that covers it is stored.
+    let entries = log.entries(..=last).map_err(|it| AnyError::new(&it))?;
+    let mut stand = load(log)?;
+    let covered = stand.meta.last_log_id.map(|it| it.index);
+    for entry in entries
+        .into_iter()
+        .filter(|it| Some(it.log_id.index) > covered)
+    {
+        if let EntryPayload::Normal(Batch(requests)) = entry.payload {
+            for request in &requests {
+                drop(stand.state.apply_entry(request));
+            }
+        }
+    }
+    Ok(stand)
+}
+
+fn load(log: &Log) -> Result<Stand, AnyError> {
+    let stored = log.raw_fact(SNAPSHOT).map_err(|it| AnyError::new(&it))?;
+    stored.map_or_else(|| Ok(Stand::default()), |it| read(&it))
 }
 
 /// Every version writes `meta` first, so the state need not be parsed.

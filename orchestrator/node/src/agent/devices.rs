@@ -150,14 +150,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     }
 
     async fn add_ceph_volumes(&self, vm: &Vm, devices: &mut Devices) -> Result<(), StepError> {
-        for disk in &vm.spec.disks {
-            devices.blockdevs.extend(
-                self.disks
-                    .blockdev(&disk.name)
-                    .await?
-                    .map(|it| (disk.name.clone(), it)),
-            );
-        }
+        add_blockdevs(&self.disks, vm, devices).await?;
         for share in &mut devices.shares {
             let Some(volume) = share.volume() else {
                 continue;
@@ -258,9 +251,22 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     .any(|it| it.generation == generation)
             })
         };
-        let mut changes = self.cluster.known().changes();
-        while self.cluster.known().look(is_current) && changes.changed().await.is_ok() {}
+        self.cluster.known().until(|it| !is_current(it)).await;
     }
+}
+
+/// Adds QEMU's options for the disks that are in Ceph.
+pub(super) async fn add_blockdevs(
+    disks: &impl Storage,
+    vm: &Vm,
+    devices: &mut Devices,
+) -> Result<(), StepError> {
+    for disk in &vm.spec.disks {
+        if let Some(options) = disks.blockdev(&disk.name).await? {
+            devices.blockdevs.insert(disk.name.clone(), options);
+        }
+    }
+    Ok(())
 }
 
 /// The exports and slots of the VM's disks, and the devices that the cluster state has chosen.

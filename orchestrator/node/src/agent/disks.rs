@@ -10,7 +10,7 @@ use super::{Agent, StepError};
 use crate::storage::{DiskError, Storage, has_backups};
 use orchestrator_cluster::raft::AskError;
 use orchestrator_state::Wanted;
-use orchestrator_state::{ArchiveChange, Change, Found, Kind, Vm, VmChange, VolumeChange};
+use orchestrator_state::{ArchiveChange, Found, Kind, Vm, VmChange, VolumeChange};
 use orchestrator_vmm::Hypervisor;
 
 const UNPIN_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(1);
@@ -70,7 +70,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 let keep = VolumeChange::Keep {
                     name: disk.name.clone(),
                 };
-                self.cluster.commit(None, Change::Volume(keep)).await?;
+                self.cluster.commit(None, keep).await?;
             }
             let cut = self.open_disk(vm, &disk.name, generation).await?;
             // Before the next disk is opened, or two VMs that swap disks would each hold the group that the other needs.

@@ -12,6 +12,7 @@ pub mod lease;
 pub mod process;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::model::Generation;
@@ -50,7 +51,7 @@ pub trait Host {
     /// The node's own monotonic clock.
     fn now(&self) -> Duration;
     /// The latest lease, by that clock, and a roster that is at least as new.
-    fn lease(&self) -> (Lease<Duration>, Roster);
+    fn lease(&self) -> (Lease<Duration>, Arc<Roster>);
     fn instances(&self) -> Vec<Instance>;
     /// Reads the disks' roots from the store, and returns the outcomes in order. This also makes the disks publish their
     /// writes without delay.
@@ -77,14 +78,21 @@ pub async fn guard(host: &impl Host) {
         if lease.holds_at(now) || !instances.is_empty() {
             idle_since = now;
         }
-        let present = std::collections::BTreeSet::from_iter(&instances);
-        leases.retain(|it, _| present.contains(it));
+        if !leases.is_empty() {
+            let present = std::collections::BTreeSet::from_iter(&instances);
+            leases.retain(|it, store| {
+                present.contains(it) && now < store.until.max(store.next_request)
+            });
+        }
         let has_daemon =
             lease.holds_at(now + CONFIRM_AHEAD) && !matches!(lease, Lease::Maintenance(_));
         let (mut expired, mut confirmed, mut due) = (Vec::new(), Vec::new(), Vec::new());
         for instance in &instances {
-            let store = leases.entry(instance.clone()).or_default();
             let is_placed = roster.is_placed(instance.generation);
+            if has_daemon && is_placed && !leases.contains_key(instance) {
+                continue;
+            }
+            let store = leases.entry(instance.clone()).or_default();
             let disks = roster.disks(instance.generation);
             if !(disks.is_empty() || has_daemon && is_placed) && now >= store.next_request {
                 // Requests overlap, so that one slow response does not cost the lease.

@@ -273,14 +273,7 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
 
     async fn change_devices(&self, vm: &Vm) -> Result<(), StepError> {
         let mut devices = disk_devices(self.cluster, vm);
-        for disk in &vm.spec.disks {
-            devices.blockdevs.extend(
-                self.disks
-                    .blockdev(&disk.name)
-                    .await?
-                    .map(|it| (disk.name.clone(), it)),
-            );
-        }
+        super::devices::add_blockdevs(self.disks, vm, &mut devices).await?;
         if vm
             .guest
             .hardware

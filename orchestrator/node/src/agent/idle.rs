@@ -8,6 +8,7 @@ use blixard_api::model::{Generation, Name};
 use tokio::time::Instant;
 
 use orchestrator_cluster::raft::{AskError, Cluster};
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_state::State;
 use orchestrator_state::{Phase, Vm, VmChange, Wanted};
 use orchestrator_vmm::{Activity, Hypervisor, Status, VmInstance};
@@ -68,6 +69,7 @@ pub async fn watch_except(
     in_use: impl Fn() -> BTreeSet<Name>,
 ) {
     let mut watched: BTreeMap<Name, Watch> = BTreeMap::new();
+    let mut trigger = Trigger::new(cluster, "idle timeouts", LOOK_EVERY);
     loop {
         let candidates = cluster.known().look(|state| {
             let all = state.on(cluster.me);
@@ -78,6 +80,7 @@ pub async fn watch_except(
         watched.retain(|name, _| {
             !active.contains(name) && candidates.iter().any(|(it, _)| it.name == *name)
         });
+        trigger.idle_if(candidates.is_empty());
         let mut idlest = None::<(Duration, VmInstance)>;
         for (machine, after) in candidates {
             // A VM whose activity cannot be read does not count as idle.
@@ -116,7 +119,7 @@ pub async fn watch_except(
                 .await;
             rest(cluster, hypervisor, instance).await;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        trigger.next().await;
     }
 }
 

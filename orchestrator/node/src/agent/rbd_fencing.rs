@@ -5,7 +5,7 @@ use blixard_api::model::Generation;
 use super::{Agent, StepError};
 use crate::storage::Storage;
 use orchestrator_cluster::raft::AskError;
-use orchestrator_state::{CephChange, Change, Refused, State, Vm};
+use orchestrator_state::{CephChange, Refused, State, Vm};
 use orchestrator_vmm::Hypervisor;
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
@@ -41,11 +41,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 self.cluster
                     .commit(
                         None,
-                        Change::Ceph(CephChange::Clients {
+                        CephChange::Clients {
                             disk: disk.name.clone(),
                             generation,
                             addresses,
-                        }),
+                        },
                     )
                     .await?;
             }

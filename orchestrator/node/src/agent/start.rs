@@ -212,18 +212,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 .await
                 .is_some()
             {
-                let (known, mut changes) = (cluster.known(), cluster.known().changes());
-                let is_named = |_: &_| {
-                    known.look(|state| {
-                        state
-                            .vms
-                            .get(&name)
-                            .is_none_or(|it| !it.guest.needs_identity)
-                    })
-                };
-                timeout(GUEST_WAIT_MAX, changes.wait_for(is_named))
-                    .await
-                    .ok();
+                let is_named = |vm: &Vm| !vm.guest.needs_identity;
+                let named = cluster
+                    .known()
+                    .until(|it| it.vms.get(&name).is_none_or(is_named));
+                timeout(GUEST_WAIT_MAX, named).await.ok();
                 trace.mark(Phase::Guest);
             }
             trace.finish(name.as_str(), kind, waited().saturating_sub(before));

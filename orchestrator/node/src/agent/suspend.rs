@@ -59,16 +59,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// Returns when the suspend is cancelled. A VM that is needed again must not wait for its memory to be saved and
     /// reloaded (protocol rule 36).
     pub(super) async fn wanted_otherwise(&self, vm: &Vm) {
-        let mut changes = self.cluster.known().changes();
         let is_same = |state: &State| {
             let now = state.vms.get(&vm.spec.name);
             now.is_some_and(|now| (now.wanted, now.placement) == (vm.wanted, vm.placement))
         };
-        while self.cluster.known().look(is_same) {
-            if changes.changed().await.is_err() {
-                return;
-            }
-        }
+        self.cluster.known().until(|it| !is_same(it)).await;
     }
 
     /// Resumes the VM after a cancelled suspend, if it should still run here.

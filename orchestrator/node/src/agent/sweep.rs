@@ -5,10 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use blixard_api::model::{Generation, Name};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{Agent, StepError};
 use crate::storage::{GlideFs, Storage};
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_state::State;
 use orchestrator_vmm::Hypervisor;
 
@@ -25,8 +26,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// Runs for as long as the daemon does.
     pub async fn keep_salvaging(&self) {
         let mut was_failing = false;
+        let mut trigger = Trigger::slow(&self.cluster, "salvage", INTERVAL);
         loop {
-            sleep(INTERVAL).await;
+            trigger.next().await;
             let saved = self.save_salvage(|_| true).await;
             if let (false, Err(error)) =
                 (std::mem::replace(&mut was_failing, saved.is_err()), saved)
@@ -39,6 +41,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// Runs for as long as the daemon does. `glidefs` is the managed server: an external one may have other users.
     pub async fn keep_sweeping(&self, data: &Path, glidefs: Option<&GlideFs>) {
         let (mut swept, mut checks, mut cache_due) = (0, BTreeMap::new(), Instant::now());
+        let mut trigger = Trigger::slow(&self.cluster, "cleanup", INTERVAL);
         loop {
             let revision = self.cluster.known().look(|state| state.revision);
             if revision != swept && self.sweep_files(data).await.unwrap_or(false) {
@@ -54,7 +57,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 cache_due =
                     Instant::now() + INTERVAL_PER_VM * u32::try_from(vms).unwrap_or(u32::MAX);
             }
-            sleep(INTERVAL).await;
+            trigger.next().await;
         }
     }
 

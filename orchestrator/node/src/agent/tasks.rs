@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use blixard_api::model::{Generation, Name};
-use orchestrator_state::{Done, OperationKind, Refused, Vm, VolumeOutcome, Wanted};
+use orchestrator_state::{Done, OperationKind, Refused, State, Vm, VolumeOutcome, Wanted};
 use orchestrator_vmm::{Hypervisor, Status, VmInstance};
 
 use tokio::time::{Instant, sleep, timeout};
@@ -169,11 +169,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             return work.await;
         }
         let is_needed = async {
-            let (known, mut changes) = (self.cluster.known(), self.cluster.known().changes());
             let goal = |it: &Vm| (it.wanted, it.placement, it.moving, it.at_once);
-            while known.look(|state| state.vms.get(&vm.spec.name).map(goal)) == Some(goal(vm))
-                && changes.changed().await.is_ok()
-            {}
+            let has_changed = |it: &State| it.vms.get(&vm.spec.name).map(goal) != Some(goal(vm));
+            self.cluster.known().until(has_changed).await;
             sleep(GRACE).await;
         };
         // Meanwhile the VM may have crashed, or the guard may have paused it.

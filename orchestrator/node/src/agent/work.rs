@@ -7,6 +7,7 @@ use blixard_api::model::Name;
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_state::{OperationKind, Vm};
 use orchestrator_vmm::{Hypervisor, VmInstance};
 use tokio::time::{Instant, sleep};
@@ -15,7 +16,7 @@ use super::plan::{self, Step};
 use super::{Agent, Memory, StepError, tasks};
 use crate::storage::Storage;
 
-/// A VM can change state without a notification, as when its guest powers off.
+/// Timeouts, a hung hypervisor and the exit of a runner cause no event.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// A pass looks at every VM. With many VMs, passes are further apart, so that their share of a CPU stays the same.
 const POLL_INTERVAL_PER_VM: Duration = Duration::from_millis(5);
@@ -85,6 +86,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             self.operations.0.subscribe(),
         );
         let (mut work, mut seen) = (Work::default(), Observations::default());
+        let mut trigger = Trigger::new(&self.cluster, "agent", POLL_INTERVAL_MIN);
         loop {
             // A step must not see a half-done disk change. Otherwise steps come first, such as the one that resumes a guest
             // after an interrupted snapshot.
@@ -109,15 +111,19 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 )))
                 .await;
             }
-            if work.ended.is_empty() {
-                let interval = POLL_INTERVAL_PER_VM * u32::try_from(vms).unwrap_or(u32::MAX);
-                tokio::select! {
-                    _ = changes.changed() => {}
-                    _ = inbox.changed() => {}
-                    Some(ended) = work.running.next() => work.ended.push(ended),
-                    () = sleep(interval.max(POLL_INTERVAL_MIN)) => {}
+            let interval = POLL_INTERVAL_PER_VM * u32::try_from(vms).unwrap_or(u32::MAX);
+            let event = async {
+                if work.ended.is_empty() {
+                    tokio::select! {
+                        _ = changes.changed() => {}
+                        _ = inbox.changed() => {}
+                        () = self.hypervisor.changed(), if runs_vms => {}
+                        Some(ended) = work.running.next() => work.ended.push(ended),
+                        () = sleep(interval.max(POLL_INTERVAL_MIN)) => {}
+                    }
                 }
-            }
+            };
+            trigger.wait(event).await;
             // These VMs may take their next step only now: the listing above may predate these results.
             while let Some(ended) = work.ended.pop() {
                 self.end(&mut work, &mut seen, ended).await;

@@ -10,7 +10,7 @@ use super::{Ceph, items, text};
 
 pub const JOURNAL_POOL: &str = "blixard-journal";
 pub const DEFAULT_POOL: &str = "blixard-rbd";
-pub(super) const JOURNAL_USER: &str = "blixard.journal";
+pub(crate) const JOURNAL_USER: &str = "blixard.journal";
 /// The autoscaler adds placement groups as a pool grows.
 const PLACEMENT_GROUPS: &str = "--pg_num 8 --pg_num_min 8 --autoscale_mode on";
 

@@ -4,16 +4,11 @@ use std::collections::BTreeSet;
 use std::{fmt, io};
 
 use blixard_api::model::Name;
-use blixard_api::resources::Snapshot;
 use serde_json::{Value, json};
 
-use super::{ABSENT, COMMAND_WAIT_MAX, COPY_WAIT_MAX, Ceph, GIB, bytes_of, items, text};
-use crate::storage::ExistingDisk;
-use orchestrator_runtime::program;
+use super::{ABSENT, COMMAND_WAIT_MAX, COPY_WAIT_MAX, Ceph, bytes_of, items, text};
 use orchestrator_runtime::program::tolerate;
 
-/// A key of the image's metadata.
-const FORKED_BY: &str = "blixard.forked_by";
 /// A client that stays frozen for longer than this could write again.
 const BLOCKLIST_S: u32 = 365 * 24 * 60 * 60;
 const ANCESTORS_MAX: usize = 16;
@@ -37,63 +32,14 @@ impl Image {
 }
 
 impl Ceph {
-    pub(super) async fn find_image(&self, image: &Image) -> io::Result<Option<ExistingDisk>> {
-        let info = tolerate(&[ABSENT], self.json(&format!("rbd info {image}")).await)?;
-        Ok(info.map(|it| ExistingDisk {
-            parent: it["parent"]["image"].as_str().map(str::to_owned),
-            size_gb: it["size"].as_f64().unwrap_or_default() / GIB,
-        }))
-    }
-
-    /// Whether the image certainly has no data, neither its own nor a parent's.
-    pub(super) async fn is_image_empty(&self, image: &Image) -> bool {
-        matches!(
-            self.find_image(image).await,
-            Ok(Some(ExistingDisk { parent: None, .. }))
-        ) && self
-            .json(&format!("rbd diff --whole-object {image}"))
-            .await
-            .is_ok_and(|extents| extents == json!([]))
-    }
-
-    /// The ID of the request that forked the image.
-    pub(super) async fn forked_by(&self, image: &Image) -> io::Result<Option<String>> {
-        let metadata = tolerate(
-            &[ABSENT],
-            self.run(&format!("rbd image-meta get {image} {FORKED_BY}"))
-                .await,
-        )?;
-        Ok(metadata.map(|it| it.trim().to_owned()))
-    }
-
-    pub(super) async fn set_forked_by(&self, image: &Image, request_id: &str) -> io::Result<()> {
-        self.run(&format!(
-            "rbd image-meta set {image} {FORKED_BY} {request_id}"
-        ))
-        .await
-        .map(drop)
-    }
-
-    pub(super) async fn create_image(&self, image: &Image, size_gb: f64) -> io::Result<()> {
+    pub(crate) async fn create_image(&self, image: &Image, size_gb: f64) -> io::Result<()> {
         self.run(&format!("rbd create {image} --size {}B", bytes_of(size_gb)))
             .await
             .map(drop)
     }
 
-    pub(super) async fn grow_image(&self, image: &Image, size_gb: f64) -> io::Result<()> {
-        if self.json(&format!("rbd info {image}")).await?["size"].as_u64() < Some(bytes_of(size_gb))
-        {
-            self.run(&format!(
-                "rbd resize --no-progress {image} --size {}B",
-                bytes_of(size_gb)
-            ))
-            .await?;
-        }
-        Ok(())
-    }
-
     /// Ceph keeps a deleted snapshot for as long as a clone needs it.
-    pub(super) async fn clone_image(
+    pub(crate) async fn clone_image(
         &self,
         source: &Image,
         snapshot: Option<&str>,
@@ -116,7 +62,7 @@ impl Ceph {
     }
 
     /// Includes the snapshots.
-    pub(super) async fn copy_image(&self, source: &Image, target: &Image) -> io::Result<()> {
+    pub(crate) async fn copy_image(&self, source: &Image, target: &Image) -> io::Result<()> {
         self.run_with(
             &format!("rbd deep cp --no-progress --flatten {source} {target}"),
             &[],
@@ -126,7 +72,7 @@ impl Ceph {
         .map(drop)
     }
 
-    pub(super) async fn delete_image(&self, image: &Image) -> io::Result<()> {
+    pub(crate) async fn delete_image(&self, image: &Image) -> io::Result<()> {
         let id = async || {
             Ok::<_, io::Error>(
                 tolerate(&[ABSENT], self.json(&format!("rbd info {image}")).await)?
@@ -157,7 +103,7 @@ impl Ceph {
     }
 
     /// `verb` is `create`, `rm` or `rollback`.
-    pub(super) async fn image_snapshot(
+    pub(crate) async fn image_snapshot(
         &self,
         verb: &str,
         image: &Image,
@@ -177,26 +123,8 @@ impl Ceph {
         .map(drop)
     }
 
-    pub(super) async fn image_snapshots(&self, image: &Image) -> io::Result<Vec<Snapshot>> {
-        let mut command = self.command(&format!("rbd snap ls {image} --format json"));
-        let listed = serde_json::from_str(
-            &program::run(command.env("TZ", "UTC"), "", COMMAND_WAIT_MAX).await?,
-        )?;
-        let time = |it: &str| {
-            jiff::civil::DateTime::strptime("%a %b %e %H:%M:%S %Y", it)
-                .map_or_else(|_| it.to_owned(), |it| format!("{it}Z"))
-        };
-        Ok(items(&listed)
-            .iter()
-            .map(|it| Snapshot {
-                name: text(&it["name"]).to_owned(),
-                taken_at: time(text(&it["timestamp"])),
-            })
-            .collect())
-    }
-
     /// QEMU's options for the image, with a key that can write only this image and read only its ancestors.
-    pub(super) async fn blockdev(&self, image: &Image) -> io::Result<Value> {
+    pub(crate) async fn blockdev(&self, image: &Image) -> io::Result<Value> {
         let (mut info, mut pool, mut access) = (
             self.json(&format!("rbd info {image}")).await?,
             image.pool.to_string(),
@@ -255,7 +183,7 @@ impl Ceph {
     }
 
     /// The addresses that hold the image's lock or watch it. rbd-mirror watches the pool's mirroring object too, and is left out.
-    pub(super) async fn clients(&self, image: &Image) -> io::Result<BTreeSet<String>> {
+    pub(crate) async fn clients(&self, image: &Image) -> io::Result<BTreeSet<String>> {
         let Some(status) = tolerate(&[ABSENT], self.json(&format!("rbd status {image}")).await)?
         else {
             return Ok(BTreeSet::new());
@@ -282,7 +210,7 @@ impl Ceph {
     }
 
     /// Blocklists first: breaking a lock would add an entry that lasts only an hour and cannot be extended.
-    pub(super) async fn evict(&self, image: &Image, clients: &BTreeSet<String>) -> io::Result<()> {
+    pub(crate) async fn evict(&self, image: &Image, clients: &BTreeSet<String>) -> io::Result<()> {
         for address in clients {
             self.run(&format!("ceph osd blocklist add {address} {BLOCKLIST_S}"))
                 .await?;

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::pool::{Lease, Place, Pool, Slots};
 use super::{Functions, Output, lock, placement};
 use orchestrator_cluster::raft::AskError;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_state::{Change, Function, GrantChange, State};
 
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -26,6 +27,7 @@ const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(10);
 impl Functions {
     /// Never returns.
     pub async fn autoscale(self: &Arc<Self>) {
+        let mut trigger = Trigger::new(&self.cluster, "function autoscaler", INTERVAL);
         loop {
             let commands = self.cluster.known().look(|state| self.scale_all(state));
             futures_util::future::join_all(commands.into_iter().map(|it| self.propose(it))).await;
@@ -33,7 +35,9 @@ impl Functions {
                 lock(&pool.slots).ceiling = u32::MAX;
                 pool.freed.notify_one();
             }
-            sleep(INTERVAL).await;
+            let is_unused = self.cluster.known().look(|it| it.functions.all.is_empty());
+            trigger.idle_if(is_unused && lock(&self.pools).is_empty());
+            trigger.next().await;
         }
     }
 

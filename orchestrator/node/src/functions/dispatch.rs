@@ -266,14 +266,7 @@ impl Functions {
     }
 
     pub(super) async fn catch_up(&self, revision: u64) {
-        timeout(
-            CATCH_UP_WAIT_MAX,
-            self.cluster
-                .known()
-                .changes()
-                .wait_for(|it| *it >= revision),
-        )
-        .await
-        .ok();
+        let applied = self.cluster.known().until(|it| it.revision >= revision);
+        timeout(CATCH_UP_WAIT_MAX, applied).await.ok();
     }
 }

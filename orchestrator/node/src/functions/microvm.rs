@@ -23,6 +23,7 @@ use tokio::time::timeout;
 use super::{Driver, Event, Fault, Instance, Origin, Output, Setup};
 use crate::guest::{Link, Session, random};
 use crate::storage::GlideFs;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_network::{Membership, Overlay, egress};
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_runtime::start_trace::{Phase, Trace};
@@ -146,8 +147,9 @@ impl MicroVms {
 
     /// Never returns.
     pub async fn keep_spares(&self, cluster: &orchestrator_cluster::raft::Cluster) {
+        let mut trigger = Trigger::new(cluster, "function spares", SPARE_INTERVAL);
         loop {
-            tokio::time::sleep(SPARE_INTERVAL).await;
+            trigger.next().await;
             let newest: Vec<Version> = cluster.known().look(|state| {
                 state
                     .functions

@@ -66,7 +66,7 @@ impl Functions {
         let mut connection = self.connect(node).await.map_err(|error| {
             InvokeError::NotStarted(format!("cannot reach node {node}: {error}"))
         })?;
-        let (known, mut changes) = (self.cluster.known(), self.cluster.known().changes());
+        let known = self.cluster.known();
         let exchange = async {
             let header = json!((event, version, known.look(|state| state.revision))).to_string();
             let request = hyper::Request::post(PATH)
@@ -93,12 +93,11 @@ impl Functions {
             lock(&self.peers.0).push((node, connection, Instant::now()));
             io::Result::Ok(head.map(|head| Reply { head, body }))
         };
-        let is_lost =
-            |_: &u64| known.look(|state| state.nodes.get(&node).is_none_or(|it| it.is_lost));
+        let lost = known.until(|it| it.nodes.get(&node).is_none_or(|it| it.is_lost));
         let outcome = tokio::select! {
             biased;
             outcome = exchange => outcome,
-            _ = changes.wait_for(is_lost) => Err(io::ErrorKind::HostUnreachable.into()),
+            () = lost => Err(io::ErrorKind::HostUnreachable.into()),
             () = sleep(Duration::from_secs(version.timeout_s.into()) + EXTRA_WAIT_MAX) => Err(io::ErrorKind::TimedOut.into()),
         };
         outcome.map_err(|error| {

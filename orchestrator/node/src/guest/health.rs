@@ -6,15 +6,13 @@ use std::time::Duration;
 
 use blixard_api::client::Stream;
 use blixard_api::definition::{Health, HealthCheck};
-use blixard_api::model::{Generation, Name};
 use blixard_guest::calls::Call;
 use blixard_guest::protocol::{Process, Request};
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Link;
-use orchestrator_cluster::raft::Cluster;
-use orchestrator_network::{Overlay, Source};
+use super::workload::Watcher;
+use orchestrator_network::Source;
 use orchestrator_runtime::tasks::Task;
 use orchestrator_state::{GuestReport, VmChange};
 
@@ -27,16 +25,8 @@ const STARTUP_QUIET: Duration = Duration::from_secs(60);
 const LOOPBACK_QUIET: Duration = Duration::from_secs(10);
 const TABLE_WAIT_MAX: Duration = Duration::from_secs(2);
 
-pub(super) struct Probe {
-    pub(super) cluster: Cluster,
-    pub(super) overlay: Overlay,
-    pub(super) link: Link,
-    pub(super) name: Name,
-    pub(super) generation: Generation,
-}
-
-impl Probe {
-    pub(super) async fn run(self) {
+impl Watcher {
+    pub(super) async fn check_health(&self) {
         let (started, mut failures, mut has_warned) = (Instant::now(), 0_u32, false);
         let current = || {
             self.cluster.known().look(|state| {

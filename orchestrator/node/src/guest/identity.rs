@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use blixard_api::model::{Generation, Name};
 use blixard_guest::calls::{Call, EXIT_UNKNOWN, Interface};
-use blixard_guest::protocol::{Process, Request};
+use blixard_guest::protocol::Request;
 use futures_util::future::maybe_done;
 use tokio::time::{sleep, timeout};
 
@@ -101,16 +101,7 @@ fn script(hostname: &str, interface: Option<Interface>) -> Request {
             it.gateway.to_string(),
         ]);
     }
-    let process = Process {
-        command,
-        directory: Some("/".to_owned()),
-        user: Some("0".to_owned()),
-        ..Process::default()
-    };
-    Request::Exec {
-        process,
-        terminal: None,
-    }
+    super::as_root(command)
 }
 
 /// `None` once the identity is set. The inner value is `None` for a VM without a named network.

@@ -375,9 +375,9 @@ async fn failure_of(command: &str, mut session: Session) -> io::Result<Option<St
     timeout(AGENT_COMMAND_WAIT_MAX, run).await?
 }
 
-pub fn as_root<const N: usize>(command: [&str; N]) -> Request {
+pub fn as_root(command: impl IntoIterator<Item = impl Into<String>>) -> Request {
     let process = Process {
-        command: command.map(str::to_owned).into(),
+        command: command.into_iter().map(Into::into).collect(),
         directory: Some("/".to_owned()),
         user: Some("0".to_owned()),
         ..Process::default()

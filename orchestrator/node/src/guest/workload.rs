@@ -22,8 +22,10 @@ const OUTPUT_LINES: usize = 3;
 /// The supervisor prints this after each exit.
 const EXIT_LINE: &str = "blixard: the workload exited";
 
+/// Follows one instance through its agent.
 pub(super) struct Watcher {
     pub(super) cluster: Cluster,
+    pub(super) overlay: orchestrator_network::Overlay,
     pub(super) link: Link,
     pub(super) name: Name,
     pub(super) generation: Generation,

@@ -83,14 +83,14 @@ impl Journals {
         }
     }
 
-    /// `locate` finds an instance's console file, and where its output starts.
+    /// `locate` finds an instance's console file, and where its output starts. Returns whether a console had output.
     pub(super) fn collect(
         &mut self,
         consoles: Vec<Console>,
         locate: impl Fn(&Name, Generation) -> Option<(PathBuf, u64)>,
         now_ms: u64,
-    ) {
-        let mut old = std::mem::take(&mut self.tails);
+    ) -> bool {
+        let (mut old, mut has_output) = (std::mem::take(&mut self.tails), false);
         for console in consoles {
             let tail = match old.remove(&console.id) {
                 Some(tail) if tail.console.generation == console.generation => Some(tail),
@@ -104,7 +104,7 @@ impl Journals {
                 None => self.open(console, &locate),
             };
             if let Some(mut tail) = tail {
-                self.copy(&mut tail, None, now_ms);
+                has_output |= self.copy(&mut tail, None, now_ms);
                 self.tails.insert(tail.console.id.clone(), tail);
             }
         }
@@ -112,6 +112,7 @@ impl Journals {
             self.copy(&mut tail, None, now_ms);
             export(&tail.console, &tail.partial, now_ms);
         }
+        has_output
     }
 
     fn open(
@@ -132,8 +133,8 @@ impl Journals {
         })
     }
 
-    /// Copies the console up to `end`, or up to its length.
-    fn copy(&mut self, tail: &mut Tail, end: Option<u64>, now_ms: u64) {
+    /// Copies the console up to `end`, or up to its length. Returns false if there was nothing to copy.
+    fn copy(&mut self, tail: &mut Tail, end: Option<u64>, now_ms: u64) -> bool {
         let copied = tail.read(end).and_then(|output| match output.is_empty() {
             true => Ok(false),
             false => {
@@ -141,13 +142,14 @@ impl Journals {
                 self.append(tail, &output, now_ms).map(|()| true)
             }
         });
-        match copied {
+        match &copied {
             Ok(has_written) => self.is_failing &= !has_written,
             Err(error) if !std::mem::replace(&mut self.is_failing, true) => {
                 tracing::warn!(vm = %tail.console.id.0, %error, "some console output was lost; check the disk of the data directory");
             }
             Err(_) => {}
         }
+        copied.unwrap_or(true)
     }
 
     /// The header is written last, so a crash repeats the read from the console and adds nothing twice.

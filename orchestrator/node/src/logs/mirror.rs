@@ -14,6 +14,7 @@ use blixard_api::model::{DiskSpec, Generation, Name, NodeId};
 use blixard_api::operations::state_volume;
 use glidefs_doors::stream::Reader;
 use orchestrator_cluster::raft::Cluster;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_state::State;
 use tokio::sync::Semaphore;
@@ -56,8 +57,9 @@ fn generation(cluster: &Cluster) -> Generation {
 /// Makes no request while the journals are unchanged. Never returns.
 pub async fn run(logs: &Logs, cluster: &Cluster, disks: &GlideFs) {
     let (mut table, mut was_failing, mut purged) = (None, false, BTreeSet::new());
+    let mut trigger = Trigger::slow(cluster, "log copies", INTERVAL);
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        trigger.next().await;
         purge_removed(cluster, disks, &mut purged).await;
         let Some(name) = cluster
             .known()

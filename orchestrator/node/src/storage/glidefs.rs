@@ -671,7 +671,7 @@ fn streamed<T>(
     done.map_err(|error| broken(disk, &error))
 }
 
-pub(super) fn broken(disk: &Name, why: &dyn std::fmt::Display) -> DiskError {
+pub(crate) fn broken(disk: &Name, why: &dyn std::fmt::Display) -> DiskError {
     DiskError {
         disk: disk.clone(),
         why: why.to_string(),

@@ -159,11 +159,11 @@ impl NixCache {
 
     /// Deletes what this cluster has published and `roots` do not need, if they are still current. A cache at a URL may
     /// have other users, and is left alone.
-    pub async fn prune(
+    pub async fn prune<F: Future<Output = bool>>(
         &self,
         roots: &BTreeSet<String>,
         keys: &BTreeSet<String>,
-        is_current: impl AsyncFn() -> bool,
+        is_current: impl Fn() -> F,
     ) -> io::Result<()> {
         let Some(store) = self.store.as_ref().filter(|_| self.url.is_none()) else {
             return Ok(());

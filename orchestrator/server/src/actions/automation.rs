@@ -5,17 +5,16 @@ use axum::{Extension, Json};
 use blixard_api::access::AccessRole::{Admin, Operator, Viewer};
 use blixard_api::apply::{ApplyRequest, Outcome, REQUEST_BYTES_MAX};
 use blixard_api::definition::VmDefinition;
-use blixard_api::requests::{Options, Precondition, Resource};
+use blixard_api::requests::{Precondition, Resource};
 use blixard_api::resources::Done;
 use serde_json::Value;
 
-use crate::gateway::Key;
 use crate::openapi::{list, of};
 use crate::operation::Scope::{Namespace, Object};
-use crate::operation::{Operation, Scope, op};
+use crate::operation::{Call, Operation, Scope, op};
 use crate::{Reply, to_completion};
 use orchestrator_service::{Caller, Node};
-use orchestrator_state::{AutomationChange, Change, DeploymentChange, Kind};
+use orchestrator_state::{AutomationChange, DeploymentChange, Kind};
 
 const DEPLOYMENT: Scope = Object(Kind::Deployment);
 const GITOPS: Scope = Object(Kind::Gitops);
@@ -63,77 +62,57 @@ async fn validate(
     node.dry_run(&caller, &resources).await.map(Json)
 }
 
-async fn restart(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-) -> Reply<Done> {
-    node.propose(Change::Deployment(DeploymentChange::Restart(key)), &options)
+async fn restart(call: Call) -> Reply<Done> {
+    call.node
+        .propose(DeploymentChange::Restart(call.key), &call.options)
         .await
         .map(Json)
 }
 
-async fn scale(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    body: Json<u32>,
-) -> Reply<Done> {
-    node.propose(
-        Change::Deployment(DeploymentChange::Scale(key, body.0)),
-        &options,
-    )
-    .await
-    .map(Json)
-}
-
-async fn roll_back(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-) -> Reply<Done> {
-    node.propose(
-        Change::Deployment(DeploymentChange::Rollback(key)),
-        &options,
-    )
-    .await
-    .map(Json)
-}
-
-async fn sync(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-) -> Reply<Done> {
-    node.change_operations(AutomationChange::Trigger(Kind::Gitops, key), &options)
+async fn scale(call: Call, body: Json<u32>) -> Reply<Done> {
+    call.node
+        .propose(DeploymentChange::Scale(call.key, body.0), &call.options)
         .await
         .map(Json)
 }
 
-async fn approve(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    commit: Json<String>,
-) -> Reply<Done> {
-    node.approve_commit(key, &commit, &options).await.map(Json)
+async fn roll_back(call: Call) -> Reply<Done> {
+    call.node
+        .propose(DeploymentChange::Rollback(call.key), &call.options)
+        .await
+        .map(Json)
 }
 
-async fn keep_deleted(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    days: Json<u16>,
-) -> Reply<Done> {
-    node.keep_deleted(key, days.0, &options).await.map(Json)
+async fn sync(call: Call) -> Reply<Done> {
+    call.node
+        .propose(
+            AutomationChange::Trigger(Kind::Gitops, call.key),
+            &call.options,
+        )
+        .await
+        .map(Json)
 }
 
-async fn back_up(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-) -> Reply<Done> {
-    node.change_operations(AutomationChange::Trigger(Kind::Backup, key), &options)
+async fn approve(call: Call, commit: Json<String>) -> Reply<Done> {
+    call.node
+        .approve_commit(call.key, &commit, &call.options)
+        .await
+        .map(Json)
+}
+
+async fn keep_deleted(call: Call, days: Json<u16>) -> Reply<Done> {
+    call.node
+        .keep_deleted(call.key, days.0, &call.options)
+        .await
+        .map(Json)
+}
+
+async fn back_up(call: Call) -> Reply<Done> {
+    call.node
+        .propose(
+            AutomationChange::Trigger(Kind::Backup, call.key),
+            &call.options,
+        )
         .await
         .map(Json)
 }

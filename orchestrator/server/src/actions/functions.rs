@@ -14,10 +14,9 @@ use blixard_api::resources::Done;
 use serde_json::{Value, json};
 
 use crate::Reply;
-use crate::gateway::Key;
 use crate::openapi::{list, of};
 use crate::operation::Scope::{Namespace, Object};
-use crate::operation::{Operation, Output, Scope, op};
+use crate::operation::{Call, Operation, Output, Scope, op};
 use crate::{lambda, upload};
 use orchestrator_service::resources::IfExists;
 use orchestrator_service::{Caller, Node};
@@ -68,40 +67,43 @@ async fn configure(
 }
 
 async fn set_alias(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
+    call: Call,
     Path((_, alias)): Path<(Name, Name)>,
     body: Json<Weights>,
 ) -> Reply<Done> {
-    node.set_alias(key, alias, body.0, &options).await.map(Json)
-}
-
-async fn roll_back(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-) -> Reply<Done> {
-    node.change_function(FunctionChange::Rollback { name: key }, &options)
+    call.node
+        .set_alias(call.key, alias, body.0, &call.options)
         .await
         .map(Json)
 }
 
-async fn details(node: State<Node>, Extension(Key(key)): Extension<Key>) -> Reply<FunctionDetails> {
-    node.function_details(&key).await.map(Json)
+async fn roll_back(call: Call) -> Reply<Done> {
+    call.node
+        .change_function(FunctionChange::Rollback { name: call.key }, &call.options)
+        .await
+        .map(Json)
+}
+
+async fn details(call: Call) -> Reply<FunctionDetails> {
+    call.node.function_details(&call.key).await.map(Json)
 }
 
 async fn logs(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
+    call: Call,
     flags: Query<Flags>,
     body: Json<BTreeMap<String, u64>>,
 ) -> Reply<Vec<LogRecord>> {
     if flags.running {
-        return Ok(Json(node.running_invocations(&key, &options).await));
+        return Ok(Json(
+            call.node
+                .running_invocations(&call.key, &call.options)
+                .await,
+        ));
     }
-    node.function_logs(&key, &body, &options).await.map(Json)
+    call.node
+        .function_logs(&call.key, &body, &call.options)
+        .await
+        .map(Json)
 }
 
 async fn set_secret(

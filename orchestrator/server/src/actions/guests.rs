@@ -1,22 +1,21 @@
 //! Access to a VM's console, agent and ports.
 
-use axum::extract::{Path, Query, Request, State};
+use axum::Json;
+use axum::extract::{Path, Query, Request};
 use axum::response::Response;
-use axum::{Extension, Json};
 use blixard_api::access::AccessRole::{Operator, Viewer};
 use blixard_api::logs::{Log, LogQuery};
 use blixard_api::model::Name;
-use blixard_api::requests::{LogCursor, Options};
+use blixard_api::requests::LogCursor;
 use blixard_api::workload::VmUsage;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::gateway::Key;
 use crate::openapi::of;
 use crate::operation::Scope::Object;
-use crate::operation::{Operation, Output, Scope, op};
+use crate::operation::{Call, Operation, Output, Scope, op};
 use crate::{Reply, upgrade};
-use orchestrator_service::{ApiError, Node};
+use orchestrator_service::ApiError;
 use orchestrator_state::Kind;
 
 const VM: Scope = Object(Kind::Vm);
@@ -37,91 +36,59 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-async fn log(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-) -> Result<Vec<u8>, ApiError> {
-    node.console_log(&key, &options).await
+async fn log(call: Call) -> Result<Vec<u8>, ApiError> {
+    call.node.console_log(&call.key, &call.options).await
 }
 
-async fn vm_log(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    query: Query<LogQuery>,
-) -> Reply<Log> {
-    node.vm_log(&key, query.0).await.map(Json)
+async fn vm_log(call: Call, query: Query<LogQuery>) -> Reply<Log> {
+    call.node.vm_log(&call.key, query.0).await.map(Json)
 }
 
-async fn deployment_log(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    query: Query<LogQuery>,
-) -> Reply<Log> {
-    node.deployment_log(&key, query.0).await.map(Json)
+async fn deployment_log(call: Call, query: Query<LogQuery>) -> Reply<Log> {
+    call.node.deployment_log(&call.key, query.0).await.map(Json)
 }
 
-async fn usage(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-) -> Reply<VmUsage> {
-    node.vm_usage(&key, &options).await.map(Json)
+async fn usage(call: Call) -> Reply<VmUsage> {
+    call.node.vm_usage(&call.key, &call.options).await.map(Json)
 }
 
-async fn follow_log(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    cursor: Query<LogCursor>,
-) -> Result<Vec<u8>, ApiError> {
-    node.follow_log(&key, cursor.0, &options).await
+async fn follow_log(call: Call, cursor: Query<LogCursor>) -> Result<Vec<u8>, ApiError> {
+    call.node
+        .follow_log(&call.key, cursor.0, &call.options)
+        .await
 }
 
-async fn console(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    mut request: Request,
-) -> Result<Response, ApiError> {
+async fn console(call: Call, mut request: Request) -> Result<Response, ApiError> {
     Ok(upgrade(
         &mut request,
-        node.open_console(&key, &options).await?,
+        call.node.open_console(&call.key, &call.options).await?,
     ))
 }
 
-async fn agent(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    mut request: Request,
-) -> Result<Response, ApiError> {
+async fn agent(call: Call, mut request: Request) -> Result<Response, ApiError> {
     Ok(upgrade(
         &mut request,
-        node.open_agent(&key, &options).await?,
+        call.node.open_agent(&call.key, &call.options).await?,
     ))
 }
 
 async fn port(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
+    call: Call,
     Path((_, port)): Path<(Name, std::num::NonZeroU16)>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    Ok(upgrade(&mut request, node.open_port(&key, port).await?))
+    Ok(upgrade(
+        &mut request,
+        call.node.open_port(&call.key, port).await?,
+    ))
 }
 
 /// For browsers, which cannot upgrade a connection. They read the output from the log.
-async fn console_input(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    text: Json<String>,
-) -> Reply<()> {
+async fn console_input(call: Call, text: Json<String>) -> Reply<()> {
     if text.len() > CONSOLE_INPUT_BYTES_MAX {
         return Err(ApiError::invalid("send at most 4096 bytes at a time"));
     }
-    let mut console = node.open_console(&key, &options).await?;
+    let mut console = call.node.open_console(&call.key, &call.options).await?;
     console
         .write_all(text.as_bytes())
         .await

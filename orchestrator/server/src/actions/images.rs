@@ -1,20 +1,19 @@
 //! Image versions. Import and export upgrade the connection and stream over it.
 
+use axum::Json;
 use axum::extract::{Path, Request, State};
 use axum::response::Response;
-use axum::{Extension, Json};
 use blixard_api::access::AccessRole::{Admin, Operator, Viewer};
 use blixard_api::image::{CHUNK_BYTES_MAX, Image, ImageRef, Part};
 use blixard_api::kinds;
 use blixard_api::resources::Done;
 
-use crate::gateway::Key;
 use crate::openapi::of;
 use crate::operation::Scope::{Cluster, Namespace, Object};
-use crate::operation::{Operation, Output, Scope, op};
+use crate::operation::{Call, Operation, Output, Scope, op};
 use crate::upload;
 use crate::{Reply, upgrade};
-use orchestrator_service::{ApiError, Caller, Node, Page};
+use orchestrator_service::{ApiError, Node, Page};
 use orchestrator_state::Kind;
 
 const IMAGE: Scope = Object(Kind::Image);
@@ -32,54 +31,57 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-async fn show(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    image: Path<ImageRef>,
-) -> Result<Page, ApiError> {
-    let image = node
+async fn show(call: Call, image: Path<ImageRef>) -> Result<Page, ApiError> {
+    let image = call
+        .node
         .get_image(&ImageRef {
-            name: key.clone(),
+            name: call.key.clone(),
             ..image.0
         })
         .await?;
-    node.show::<kinds::Image>(&caller, &key, image)
+    call.node
+        .show::<kinds::Image>(&call.caller, &call.key, image)
 }
 
-async fn delete(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    image: Path<ImageRef>,
-) -> Result<Page, ApiError> {
-    let home = node.read(|state| state.home(Kind::Image, &key)).await?;
-    if caller.namespace.as_ref().is_some_and(|it| *it != home) {
+async fn delete(call: Call, image: Path<ImageRef>) -> Result<Page, ApiError> {
+    let home = call
+        .node
+        .read(|state| state.home(Kind::Image, &call.key))
+        .await?;
+    if call.caller.namespace.as_ref().is_some_and(|it| *it != home) {
         return Err(ApiError::conflict(format!(
             "image `{}` is shared by namespace `{home}`; delete it there",
-            key.local()
+            call.key.local()
         )));
     }
-    let image = node
+    let image = call
+        .node
         .delete_image(&ImageRef {
-            name: key.clone(),
+            name: call.key.clone(),
             ..image.0
         })
         .await?;
-    node.show::<kinds::Image>(&caller, &key, image)
+    call.node
+        .show::<kinds::Image>(&call.caller, &call.key, image)
 }
 
 async fn export(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
+    call: Call,
     Path((image, part)): Path<(ImageRef, Part)>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let (id, content) = node
-        .find_image_part(&ImageRef { name: key, ..image }, part)
+    let (id, content) = call
+        .node
+        .find_image_part(
+            &ImageRef {
+                name: call.key,
+                ..image
+            },
+            part,
+        )
         .await?;
     let (ours, theirs) = tokio::io::duplex(CHUNK_BYTES_MAX);
-    tokio::spawn(async move { node.export_image(&id, part, &content, ours).await });
+    tokio::spawn(async move { call.node.export_image(&id, part, &content, ours).await });
     Ok(upgrade(&mut request, theirs))
 }
 

@@ -14,10 +14,9 @@ use blixard_api::storage::{
 use blixard_api::volume::{SnapshotAction, VolumePatch};
 
 use crate::Reply;
-use crate::gateway::Key;
 use crate::openapi::{list, of};
 use crate::operation::Scope::{Cluster, Namespace, Object};
-use crate::operation::{Operation, Scope, op};
+use crate::operation::{Call, Operation, Scope, op};
 use orchestrator_service::{ApiError, Caller, ListOptions, Node, Page};
 use orchestrator_state::Kind;
 
@@ -44,71 +43,52 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-async fn update(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    Json(mut body): Json<VolumePatch>,
-) -> Reply<Done> {
+async fn update(call: Call, Json(mut body): Json<VolumePatch>) -> Reply<Done> {
     if let Some(vm) = &mut body.attach_to {
-        let owner = node
-            .read(|state| caller.beside(state, Kind::Volume, &key))
+        let owner = call
+            .node
+            .read(|state| call.caller.beside(state, Kind::Volume, &call.key))
             .await?;
-        *vm = node.locate(&owner, Kind::Vm, vm).await?;
+        *vm = call.node.locate(&owner, Kind::Vm, vm).await?;
     }
-    node.update_volume(&key, body, &options).await.map(Json)
+    call.node
+        .update_volume(&call.key, body, &call.options)
+        .await
+        .map(Json)
 }
 
-async fn list_snapshots(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    list: Query<ListOptions>,
-) -> Result<Page, ApiError> {
+async fn list_snapshots(call: Call, list: Query<ListOptions>) -> Result<Page, ApiError> {
     list.page(
-        node.volume_snapshots(&key, &SnapshotAction::List, &options)
+        call.node
+            .volume_snapshots(&call.key, &SnapshotAction::List, &call.options)
             .await?,
         |it| &it.name,
     )
 }
 
-async fn change_snapshots(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    body: Json<SnapshotAction>,
-) -> Reply<Vec<Snapshot>> {
-    node.change_volume_snapshots(&caller, &key, &body, &options)
+async fn change_snapshots(call: Call, body: Json<SnapshotAction>) -> Reply<Vec<Snapshot>> {
+    call.node
+        .change_volume_snapshots(&call.caller, &call.key, &body, &call.options)
         .await
         .map(Json)
 }
 
-async fn move_volume(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    body: Json<Backing>,
-) -> Reply<Done> {
-    node.move_volume(&key, body.0, &options).await.map(Json)
-}
-
-async fn show_mirror(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-) -> Reply<MirrorStatus> {
-    node.mirror_volume(&key, MirrorAction::Status)
+async fn move_volume(call: Call, body: Json<Backing>) -> Reply<Done> {
+    call.node
+        .move_volume(&call.key, body.0, &call.options)
         .await
         .map(Json)
 }
 
-async fn mirror(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    body: Json<MirrorAction>,
-) -> Reply<MirrorStatus> {
-    node.mirror_volume(&key, body.0).await.map(Json)
+async fn show_mirror(call: Call) -> Reply<MirrorStatus> {
+    call.node
+        .mirror_volume(&call.key, MirrorAction::Status)
+        .await
+        .map(Json)
+}
+
+async fn mirror(call: Call, body: Json<MirrorAction>) -> Reply<MirrorStatus> {
+    call.node.mirror_volume(&call.key, body.0).await.map(Json)
 }
 
 async fn status(node: State<Node>) -> Reply<StorageStatus> {

@@ -21,11 +21,10 @@ use blixard_api::resources::{PlanDetails, Snapshot, VmActivity, Wanted, WhyNot};
 use serde_json::Value;
 
 use crate::Reply;
-use crate::gateway::Key;
 use crate::gateway::REQUEST_ID_BYTES_MAX;
 use crate::openapi::of;
 use crate::operation::Scope::{Namespace, Object};
-use crate::operation::{Operation, Scope, op};
+use crate::operation::{Call, Operation, Scope, op};
 use orchestrator_service::{ApiError, Caller, ListOptions, Node, Page};
 use orchestrator_state::Kind;
 
@@ -66,95 +65,76 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-async fn show(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    watch: Query<Watch>,
-) -> Result<Page, ApiError> {
-    node.show::<kinds::Vm>(&caller, &key, node.get_vm(&key, watch.after).await?)
+async fn show(call: Call, watch: Query<Watch>) -> Result<Page, ApiError> {
+    call.node.show::<kinds::Vm>(
+        &call.caller,
+        &call.key,
+        call.node.get_vm(&call.key, watch.after).await?,
+    )
 }
 
 async fn update(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
+    call: Call,
     precondition: Query<Precondition>,
     body: Json<VmDefinition>,
 ) -> Reply<Done> {
-    let node = State(*node.unless_changed_since(precondition.if_revision));
+    let node = call.node.unless_changed_since(precondition.if_revision);
     let definition = node
-        .admit_spec::<kinds::Vm>(&beside(&node, &caller, &key), body.0, None)
+        .admit_spec::<kinds::Vm>(&beside(&node, &call.caller, &call.key), body.0, None)
         .await?;
-    node.update_vm(&key, definition, &options).await.map(Json)
+    node.update_vm(&call.key, definition, &call.options)
+        .await
+        .map(Json)
 }
 
-async fn set_state(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    how: Query<Purge>,
-    body: Json<SetState>,
-) -> Reply<Done> {
+async fn set_state(call: Call, how: Query<Purge>, body: Json<SetState>) -> Reply<Done> {
     if how.purge && body.wanted == Wanted::Deleted && !body.keep_disks {
-        return node.purge_vm(key, &options).await.map(Json);
+        return call.node.purge_vm(call.key, &call.options).await.map(Json);
     }
-    node.set_state(key, body.0, &options).await.map(Json)
+    call.node
+        .set_state(call.key, body.0, &call.options)
+        .await
+        .map(Json)
 }
 
 async fn restart(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
+    call: Call,
     precondition: Query<Precondition>,
     Json(mut body): Json<Restart>,
 ) -> Reply<Done> {
-    let node = State(*node.unless_changed_since(precondition.if_revision));
+    let node = call.node.unless_changed_since(precondition.if_revision);
     if let Some(next) = body.next.take() {
         body.next = Some(Box::new(
-            node.admit_spec::<kinds::Vm>(&beside(&node, &caller, &key), *next, None)
+            node.admit_spec::<kinds::Vm>(&beside(&node, &call.caller, &call.key), *next, None)
                 .await?,
         ));
     }
-    node.restart(key, body, &options).await.map(Json)
+    node.restart(call.key, body, &call.options).await.map(Json)
 }
 
-async fn migrate(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    body: Json<Migrate>,
-) -> Reply<Done> {
-    node.migrate(key, body.0, &options).await.map(Json)
+async fn migrate(call: Call, body: Json<Migrate>) -> Reply<Done> {
+    call.node
+        .migrate(call.key, body.0, &call.options)
+        .await
+        .map(Json)
 }
 
-async fn cancel_migration(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-) -> Reply<Done> {
-    node.cancel_migration(key, &options).await.map(Json)
+async fn cancel_migration(call: Call) -> Reply<Done> {
+    call.node
+        .cancel_migration(call.key, &call.options)
+        .await
+        .map(Json)
 }
 
-async fn fail_over(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    body: Json<FailOver>,
-) -> Reply<Done> {
-    node.fail_over(key, body.0, &options).await.map(Json)
+async fn fail_over(call: Call, body: Json<FailOver>) -> Reply<Done> {
+    call.node
+        .fail_over(call.key, body.0, &call.options)
+        .await
+        .map(Json)
 }
 
-async fn fork(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    Json(mut body): Json<Fork>,
-) -> Reply<Done> {
-    if !caller.is_peer {
+async fn fork(call: Call, Json(mut body): Json<Fork>) -> Reply<Done> {
+    if !call.caller.is_peer {
         if body
             .request_id
             .as_ref()
@@ -165,108 +145,90 @@ async fn fork(
                 "`request_id` has at most 256 bytes",
             ));
         }
-        body.name = node
-            .admit_fork(&beside(&node, &caller, &key), &key, &body.name)
+        body.name = call
+            .node
+            .admit_fork(
+                &beside(&call.node, &call.caller, &call.key),
+                &call.key,
+                &body.name,
+            )
             .await?;
     }
-    node.fork(&key, body, &options).await.map(Json)
-}
-
-async fn fork_now(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    Json(body): Json<Forks>,
-) -> Reply<Done> {
-    Box::pin(node.fork_now(&beside(&node, &caller, &key), &key, body))
+    call.node
+        .fork(&call.key, body, &call.options)
         .await
         .map(Json)
 }
 
-async fn list_checkpoints(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-) -> Reply<Vec<String>> {
-    node.get_vm(&key, None).await?;
-    node.read(|state| {
-        state
-            .checkpoints
-            .get(&key)
-            .into_iter()
-            .flat_map(BTreeMap::keys)
-            .cloned()
-            .collect()
-    })
+async fn fork_now(call: Call, Json(body): Json<Forks>) -> Reply<Done> {
+    Box::pin(call.node.fork_now(
+        &beside(&call.node, &call.caller, &call.key),
+        &call.key,
+        body,
+    ))
     .await
     .map(Json)
 }
 
-async fn take_checkpoint(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    body: Json<TakeSnapshot>,
-) -> Reply<TakeSnapshot> {
-    node.checkpoint_vm(&caller, &key, body.0, &options)
+async fn list_checkpoints(call: Call) -> Reply<Vec<String>> {
+    call.node.get_vm(&call.key, None).await?;
+    call.node
+        .read(|state| {
+            state
+                .checkpoints
+                .get(&call.key)
+                .into_iter()
+                .flat_map(BTreeMap::keys)
+                .cloned()
+                .collect()
+        })
         .await
         .map(Json)
 }
 
-async fn restore(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    body: Json<TakeSnapshot>,
-) -> Reply<VmRestored> {
-    node.restore_vm(&caller, &key, &body.name, &options)
+async fn take_checkpoint(call: Call, body: Json<TakeSnapshot>) -> Reply<TakeSnapshot> {
+    call.node
+        .checkpoint_vm(&call.caller, &call.key, body.0, &call.options)
         .await
         .map(Json)
 }
 
-async fn list_snapshots(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    list: Query<ListOptions>,
-) -> Result<Page, ApiError> {
-    list.page(node.list_snapshots(&key, &options).await?, |it| &it.name)
-}
-
-async fn take_snapshot(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    body: Json<TakeSnapshot>,
-) -> Reply<TakeSnapshot> {
-    node.snapshot_vm(&caller, &key, body.0, &options)
+async fn restore(call: Call, body: Json<TakeSnapshot>) -> Reply<VmRestored> {
+    call.node
+        .restore_vm(&call.caller, &call.key, &body.name, &call.options)
         .await
         .map(Json)
 }
 
-async fn delete_snapshot(
-    node: State<Node>,
-    caller: Extension<Caller>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-    Path((_, snapshot)): Path<(Name, String)>,
-) -> Reply<()> {
+async fn list_snapshots(call: Call, list: Query<ListOptions>) -> Result<Page, ApiError> {
+    list.page(
+        call.node.list_snapshots(&call.key, &call.options).await?,
+        |it| &it.name,
+    )
+}
+
+async fn take_snapshot(call: Call, body: Json<TakeSnapshot>) -> Reply<TakeSnapshot> {
+    call.node
+        .snapshot_vm(&call.caller, &call.key, body.0, &call.options)
+        .await
+        .map(Json)
+}
+
+async fn delete_snapshot(call: Call, Path((_, snapshot)): Path<(Name, String)>) -> Reply<()> {
     blixard_api::volume::SnapshotAction::Delete(snapshot.clone())
         .check()
         .map_err(ApiError::invalid)?;
-    node.delete_vm_snapshot(&caller, &key, &snapshot, &options)
+    call.node
+        .delete_vm_snapshot(&call.caller, &call.key, &snapshot, &call.options)
         .await
         .map(Json)
 }
 
-async fn egress(
-    node: State<Node>,
-    Extension(Key(key)): Extension<Key>,
-    options: Query<Options>,
-) -> Reply<Egress> {
-    node.enforced_egress(&key, &options).await.map(Json)
+async fn egress(call: Call) -> Reply<Egress> {
+    call.node
+        .enforced_egress(&call.key, &call.options)
+        .await
+        .map(Json)
 }
 
 async fn sandbox_environment(
@@ -276,8 +238,8 @@ async fn sandbox_environment(
     node.sandbox_environment(&caller).await.map(Json)
 }
 
-async fn plan(node: State<Node>, Extension(Key(key)): Extension<Key>) -> Reply<PlanDetails> {
-    node.plan(&key).await.map(with_names)
+async fn plan(call: Call) -> Reply<PlanDetails> {
+    call.node.plan(&call.key).await.map(with_names)
 }
 
 async fn plan_new(

@@ -18,10 +18,11 @@ use instant_acme::{
     NewAccount, NewOrder, OrderStatus, RetryPolicy,
 };
 use orchestrator_cluster::identity::provider;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_service::certificates::{Certificate, now_s};
+use orchestrator_service::controllers::certificates::{Certificate, now_s};
 use orchestrator_service::{Node, certified_key};
-use orchestrator_state::{CertificateChange, Change, State};
+use orchestrator_state::{CertificateChange, State};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::sign::CertifiedKey;
 use tokio::sync::Semaphore;
@@ -47,15 +48,16 @@ struct Issuer<'a> {
     login: Semaphore,
 }
 
-/// Never returns.
+/// Returns at once without `[acme]`.
 pub async fn run(node: &Node) {
     let Some(config) = &node.host.acme else {
-        return std::future::pending().await;
+        return;
     };
     // By the chain in PEM, when to renew it.
     let mut renewals = BTreeMap::new();
+    let mut trigger = Trigger::slow(&node.cluster, "ACME", CHECK_INTERVAL);
     loop {
-        sleep(CHECK_INTERVAL).await;
+        trigger.next().await;
         let issuer = Issuer {
             node,
             config,
@@ -119,7 +121,7 @@ impl Issuer<'_> {
     }
 
     async fn renew(&self, id: String, host: String) {
-        let submit = |change| self.node.cluster.submit(None, Change::Certificate(change));
+        let submit = |change| self.node.cluster.submit(None, change);
         // Another node may have begun the order.
         let Ok(begun) = submit(CertificateChange::Order { id: id.clone() }).await else {
             return;
@@ -170,10 +172,7 @@ impl Issuer<'_> {
                 order: revision,
                 authorization: challenge.key_authorization().as_str().to_owned(),
             };
-            self.node
-                .cluster
-                .submit(None, Change::Certificate(change))
-                .await?;
+            self.node.cluster.submit(None, change).await?;
             sleep(REPLICATION_DELAY).await;
             challenge.set_ready().await?;
         }

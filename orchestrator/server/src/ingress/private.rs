@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use super::{Ingress, Upstreams};
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_network::FunctionEndpoint;
 use orchestrator_runtime::tasks;
 use orchestrator_runtime::tasks::Task;
@@ -23,13 +24,14 @@ const CONNECTIONS_MAX: usize = 1024;
 
 /// Never returns.
 pub async fn serve_networks(node: &Node) {
+    let mut trigger = Trigger::new(&node.cluster, "function endpoints", POLL_INTERVAL);
     let mut servers = BTreeMap::new();
     loop {
-        tasks::reconcile(&mut servers, node.overlay.function_endpoints(), |it| {
-            Task::spawn(serve(node.clone(), it.clone()))
-        })
-        .await;
-        sleep(POLL_INTERVAL).await;
+        let start = |it: &FunctionEndpoint| Task::spawn(serve(node.clone(), it.clone()));
+        tasks::reconcile(&mut servers, node.overlay.function_endpoints(), start).await;
+        let is_unused = node.cluster.known().look(|it| it.functions.all.is_empty());
+        trigger.idle_if(is_unused && servers.is_empty());
+        trigger.next().await;
     }
 }
 

@@ -14,8 +14,8 @@ use tokio_rustls::TlsAcceptor;
 
 use orchestrator_cluster::identity::provider;
 use orchestrator_cluster::raft::Cluster;
-use orchestrator_service::certificates::{Certificate, Verdict, now_s};
 use orchestrator_service::certified_key;
+use orchestrator_service::controllers::certificates::{Certificate, Verdict, now_s};
 use orchestrator_state::State;
 
 use super::acme;

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 
 use crate::{Caller, Node, Result};
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Change, TenancyChange};
+use orchestrator_state::TenancyChange;
 
 /// The released record has no field for the namespace, so it is stored after the request's path.
 const NAMESPACE_MARK: &str = "?namespace=";
@@ -42,11 +42,7 @@ impl<H, S> Node<H, S> {
                 detail,
                 status: status.as_u16(),
             };
-            tokio::spawn(async move {
-                cluster
-                    .commit(None, Change::Tenancy(TenancyChange::Audit(record)))
-                    .await
-            });
+            tokio::spawn(async move { cluster.commit(None, TenancyChange::Audit(record)).await });
         }
     }
 

@@ -8,7 +8,7 @@ use blixard_api::storage::Backing;
 
 use crate::{ApiError, Node, Result};
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Change, Footprint, Kind, ResourceError, State, TenancyChange};
+use orchestrator_state::{Footprint, Kind, ResourceError, State, TenancyChange};
 
 pub(crate) const LOCAL_USER: &str = "local";
 
@@ -231,7 +231,7 @@ impl Node {
                 namespace,
                 names: footprint.defines,
             };
-            self.cluster.submit(None, Change::Tenancy(claim)).await?;
+            self.cluster.submit(None, claim).await?;
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use blixard_api::storage::{
 use crate::{ApiError, Node, Result};
 use orchestrator_node::ceph::{Ceph, DEFAULT_POOL, Image, JOURNAL_POOL};
 use orchestrator_node::storage::Storage as _;
-use orchestrator_state::{Access, CephAccess, CephChange, Change, Done, State, VolumeOutcome};
+use orchestrator_state::{Access, CephAccess, CephChange, Done, State, VolumeOutcome};
 
 impl Node {
     /// Also creates the journal pool and the default RBD pool. Connecting again updates the monitors and the key.
@@ -315,7 +315,7 @@ impl Node {
 
     /// Returns once this node's replica has the change, because the storage driver reads it there.
     async fn change_ceph(&self, change: CephChange) -> Result<Done> {
-        let done = self.cluster.commit(None, Change::Ceph(change)).await?;
+        let done = self.cluster.commit(None, change).await?;
         self.read(|_| done).await
     }
 

@@ -11,8 +11,7 @@ use blixard_api::image::Part;
 use blixard_api::kinds;
 use blixard_api::model::Name;
 use blixard_api::requests::Options;
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
@@ -30,8 +29,6 @@ use orchestrator_state::{Change, Done, FunctionChange, SnapshotTaken, State};
 
 /// For one secret, and for all secrets of a function.
 pub(crate) const SECRET_BYTES_MAX: usize = 64 << 10;
-/// Logs and counters leave out a node that takes longer.
-const PEER_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The parts of a node that run functions.
 #[derive(Clone, Debug)]
@@ -287,7 +284,7 @@ impl Node {
 
     /// Returns once this node's invocations see the change.
     pub async fn change_function(&self, change: FunctionChange, options: &Options) -> Result<Done> {
-        let done = self.propose(Change::Function(change), options).await?;
+        let done = self.propose(change, options).await?;
         self.read(|_| done).await
     }
 
@@ -342,20 +339,6 @@ impl Node {
             );
         }
         records
-    }
-
-    /// Leaves out the nodes that do not respond in time.
-    pub(crate) async fn ask_peers<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Vec<T> {
-        let peers = self.peers();
-        let requests = peers.iter().map(|it| {
-            tokio::time::timeout(PEER_WAIT_MAX, it.send(hyper::Method::POST, path, body))
-        });
-        futures_util::future::join_all(requests)
-            .await
-            .into_iter()
-            .flatten()
-            .flatten()
-            .collect()
     }
 }
 

@@ -359,7 +359,7 @@ impl Node {
         Ok(image)
     }
 
-    pub(crate) async fn purge_image(&self, id: &Name) -> Result<()> {
+    async fn purge_image(&self, id: &Name) -> Result<()> {
         match images::purge(&self.cluster, &self.disks, id).await {
             Err(StepError::Disk(error)) => {
                 Err(ApiError::internal(format!("{error}; run the delete again")))

@@ -11,7 +11,7 @@ use orchestrator_cluster::identity::Identity;
 use orchestrator_cluster::invitation;
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_state::scheduler;
-use orchestrator_state::{Change, Done, Event, NodeChange, Phase, Refused};
+use orchestrator_state::{Done, Event, NodeChange, Phase, Refused};
 
 const ROTATION_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(15);
 
@@ -153,10 +153,7 @@ impl<H, S> Node<H, S> {
     pub async fn rotate_keys(&self) -> Result<Done> {
         let done = self
             .cluster
-            .commit(
-                None,
-                Change::Keys(orchestrator_state::KeyChange::RequestRotation),
-            )
+            .commit(None, orchestrator_state::KeyChange::RequestRotation)
             .await?;
         self.wait_for_rotation().await;
         self.read(pending_rotation)
@@ -168,14 +165,8 @@ impl<H, S> Node<H, S> {
         let Ok(replica) = self.cluster.current().await else {
             return;
         };
-        tokio::time::timeout(
-            ROTATION_WAIT_MAX,
-            replica
-                .changes()
-                .wait_for(|_| !replica.look(|state| state.keys.is_rotating())),
-        )
-        .await
-        .ok();
+        let rotated = replica.until(|state| !state.keys.is_rotating());
+        tokio::time::timeout(ROTATION_WAIT_MAX, rotated).await.ok();
     }
 
     pub async fn remove_node(&self, name: &Name) -> Result<()> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::{ApiError, Node, Result};
 use orchestrator_cluster::raft::AskError;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_state::{Change, Done, HealthChange, NodeChange, State};
 
 const ADVERTISE_INTERVAL: Duration = Duration::from_secs(2);
@@ -66,8 +67,9 @@ impl Node {
 
     /// The cluster accepts the advertisement only after its last node is upgraded.
     pub async fn keep_advertising(&self) {
+        let mut trigger = Trigger::new(&self.cluster, "node abilities", ADVERTISE_INTERVAL);
         loop {
-            tokio::time::sleep(ADVERTISE_INTERVAL).await;
+            trigger.next().await;
             self.advertise().await;
             tokio::time::timeout(ADVERTISE_INTERVAL, self.agree_on_root_format())
                 .await
@@ -109,9 +111,11 @@ impl Node {
 
     /// Completes each rotation of the CA by replacing the Nix signing keys. Never returns.
     pub async fn keep_revoking_nix_keys(&self) {
+        let mut trigger = Trigger::slow(&self.cluster, "Nix keys", ADVERTISE_INTERVAL);
         loop {
-            tokio::time::sleep(ADVERTISE_INTERVAL).await;
-            if self.cluster.known().look(State::nix_signer) == Some(self.cluster.me)
+            trigger.next().await;
+            let signer = self.cluster.known().look(State::nix_signer);
+            if !trigger.idle_if(signer != Some(self.cluster.me))
                 && let Err(error) = self.revoke_nix_keys().await
             {
                 tracing::warn!(%error, "cannot sign the runners again, so the old Nix keys stay trusted; retrying");
@@ -142,9 +146,10 @@ impl Node {
     /// Removes the paths that no runner needs from the binary cache. Never returns.
     pub async fn keep_pruning_closures(&self) {
         let mut pruned = None;
+        let mut trigger = Trigger::slow(&self.cluster, "Nix cache", PRUNE_INTERVAL);
         loop {
-            tokio::time::sleep(PRUNE_INTERVAL).await;
-            let roots = async || {
+            trigger.next().await;
+            let roots = || async {
                 let roots = self.read(|state| {
                     let is_owner =
                         state.schema >= 10 && !state.is_drill() && !state.automation.is_fenced;
@@ -159,7 +164,7 @@ impl Node {
                 continue;
             };
             let keys = self.cluster.known().look(|state| state.nix_keys.clone());
-            let is_current = async || roots().await.is_some_and(|now| now.is_subset(&wanted));
+            let is_current = || async { roots().await.is_some_and(|now| now.is_subset(&wanted)) };
             match self.nix.prune(&wanted, &keys, is_current).await {
                 Ok(()) => pruned = Some(wanted),
                 Err(error) => tracing::warn!(%error, "cannot prune the Nix cache; retrying"),

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use blixard_api::function::Version;
 use blixard_api::model::Name;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::{ApiError, Node, Result, random_token};
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_state::{Change, FunctionChange, Rebuilt};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -22,8 +23,9 @@ impl Node {
     pub async fn keep_rebuilding_functions(&self) {
         let mut due = BTreeMap::<Name, Instant>::new();
         let mut has_warned = false;
+        let mut trigger = Trigger::slow(&self.cluster, "function rebuilds", POLL_INTERVAL);
         loop {
-            sleep(POLL_INTERVAL).await;
+            trigger.next().await;
             if self.cluster.is_leader() && !std::mem::replace(&mut has_warned, true) {
                 self.warn_of_unsafe_versions().await;
             }
@@ -33,6 +35,7 @@ impl Node {
                     all.map(|(function, version)| (function.spec.name.clone(), version.clone())),
                 )
             });
+            trigger.idle_if(stranded.is_empty());
             let now = Instant::now();
             let keep = |it: &(Name, Version)| {
                 (

@@ -288,7 +288,7 @@ impl Node {
         for (item, disk) in disks.iter().rev() {
             let deleted = match item {
                 // Without the record, the item may be purged meanwhile.
-                Some(id) => crate::recovery::backups::prune_item(
+                Some(id) => crate::controllers::backups::prune_item(
                     &self.snapshots(),
                     *id,
                     disk,

@@ -33,19 +33,11 @@ impl<H: Hypervisor, S: orchestrator_node::storage::Storage> Node<H, S> {
     /// With `after`, waits for a change after that revision.
     pub async fn get_vm(&self, name: &Name, after: Option<u64>) -> Result<VmStatus> {
         let replica = self.cluster.current().await?;
-        let mut changes = replica.changes();
-        let deadline = Instant::now() + CHANGE_WAIT_MAX;
-        loop {
-            let vm =
-                replica.look(|state| state.vms.get(name).map(|it| views::vm_status(state, it)));
-            let vm = vm.ok_or_else(|| Refused::NoVm(name.clone()))?;
-            if after.is_none_or(|after| vm.changed > after) || Instant::now() >= deadline {
-                return Ok(vm);
-            }
-            tokio::time::timeout_at(deadline, changes.changed())
-                .await
-                .ok();
-        }
+        let is_new = |vm: &orchestrator_state::Vm| after.is_none_or(|after| vm.changed > after);
+        let changed = replica.until(|state| state.vms.get(name).is_none_or(is_new));
+        tokio::time::timeout(CHANGE_WAIT_MAX, changed).await.ok();
+        let vm = replica.look(|state| Some(views::vm_status(state, state.vms.get(name)?)));
+        Ok(vm.ok_or_else(|| Refused::NoVm(name.clone()))?)
     }
 
     pub async fn create_vm(&self, vm: VmDefinition, options: &Options) -> Result<Done> {

@@ -17,15 +17,16 @@ use hyper::StatusCode;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use crate::controllers::trash::is_in_recovery_point;
 use crate::peer::Peer;
 use crate::{ApiError, Node, Result};
 use orchestrator_node::agent::hotplug;
 use orchestrator_node::operations::Task;
 use orchestrator_node::snapshots::{AUTOMATIC_MAX, SNAPSHOTS_MAX};
 use orchestrator_node::storage::Storage;
-use orchestrator_node::volume_locks::{self, with_lock};
+use orchestrator_node::volume_locks::{self, of_volume, with_lock};
 use orchestrator_state::{
-    Access, ArchiveChange, Change, Done, Kind, Refused, ResourceError, State, UsageChange, Vm,
+    Access, ArchiveChange, Done, Kind, Refused, ResourceError, State, UsageChange, Vm,
     VolumeChange, VolumeOutcome,
 };
 
@@ -59,9 +60,9 @@ impl Node {
                     .cluster
                     .commit(
                         None,
-                        Change::Volume(VolumeChange::Keep {
+                        VolumeChange::Keep {
                             name: spec.name.clone(),
-                        }),
+                        },
                     )
                     .await?;
                 if volume.size_gb >= spec.size_gb {
@@ -147,36 +148,20 @@ impl Node {
             .await
     }
 
-    /// Lets [`Self::delete_abandoned_volume`] clean up if this node stops before the volume is in the catalog.
+    /// Lets the trash controller clean up if this node stops before the volume is in the catalog.
     async fn mark_as_creating(&self, name: &Name, generation: Generation) -> Result<()> {
         if self.cluster.known().look(|state| state.schema >= 13) {
             self.cluster
                 .submit(
                     None,
-                    Change::Usage(UsageChange::Creating {
+                    UsageChange::Creating {
                         volume: name.clone(),
                         generation,
-                    }),
+                    },
                 )
                 .await?;
         }
         Ok(())
-    }
-
-    pub(crate) async fn delete_abandoned_volume(&self, name: &Name) -> Result<Done> {
-        let delete = |generation| async move {
-            // A repeated create may have adopted it.
-            if !self
-                .read(|state| state.abandoned_volumes.contains(name))
-                .await?
-            {
-                return Ok(VolumeOutcome::Unchanged);
-            }
-            self.disks.delete(name, generation).await?;
-            Ok(VolumeOutcome::Deleted)
-        };
-        self.locked(name, Access::Detached, &Options::default(), delete)
-            .await
     }
 
     /// Starts again if the volume's VM is changed meanwhile.
@@ -322,7 +307,9 @@ impl Node {
             let (can_retire, has_trash) = self
                 .read(|state| (state.schema >= 10, state.has_trash()))
                 .await?;
-            if has_trash && !purge || can_retire && self.is_in_recovery_point(name).await? {
+            if has_trash && !purge
+                || can_retire && is_in_recovery_point(&self.cluster, &self.disks, name).await?
+            {
                 let retire = ArchiveChange::RetireVolume {
                     name: name.clone(),
                     generation,
@@ -478,15 +465,7 @@ impl Node {
         options: &Options,
         work: impl FnOnce(Generation) -> F,
     ) -> Result<Done> {
-        let (node, volume) = (self.cluster.me, name.clone());
-        let lock = |token| {
-            Change::Volume(VolumeChange::Lock {
-                name: volume.clone(),
-                node,
-                token,
-                access,
-            })
-        };
+        let lock = of_volume(&self.cluster, name, access);
         with_lock(&self.cluster, name, lock, options.request_id.clone(), work).await
     }
 

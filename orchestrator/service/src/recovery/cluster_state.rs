@@ -19,10 +19,11 @@ use tokio::time::{Instant, sleep};
 use crate::{ApiError, Node, Result, random_token};
 use orchestrator_cluster::encoding;
 use orchestrator_cluster::keyring::Keyring;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_cluster::{invitation, keys};
 use orchestrator_node::storage::Storage as _;
 use orchestrator_runtime::metrics::METRICS;
-use orchestrator_state::{AutomationChange, Change, Phase, SCHEMA, State};
+use orchestrator_state::{AutomationChange, Phase, SCHEMA, State};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// A large state is backed up less often: the pause is at least this many times as long as the last backup.
@@ -57,8 +58,9 @@ impl Node {
     pub async fn keep_state_backed_up(&self) {
         let (mut saved, mut due) = (0, Instant::now());
         let (is_shared, mut is_marked) = (self.has_shared_store(), false);
+        let mut trigger = Trigger::slow(&self.cluster, "state backup", INTERVAL);
         loop {
-            sleep(INTERVAL).await;
+            trigger.next().await;
             let (revision, is_needed) = self.cluster.known().look(|it| {
                 (
                     it.revision,
@@ -98,8 +100,9 @@ impl Node {
 
     /// Shows a restore that this cluster is alive. Never returns.
     pub async fn answer_restores(&self) {
+        let mut trigger = Trigger::new(&self.cluster, "restore probes", INTERVAL);
         loop {
-            sleep(INTERVAL).await;
+            trigger.next().await;
             let id = self.cluster.known().look(|it| {
                 it.automation
                     .cluster_id
@@ -129,7 +132,7 @@ impl Node {
             tracing::error!(
                 "this cluster's state was restored on another cluster; stopping all VMs"
             );
-            self.change_operations(AutomationChange::Fence, &Options::default())
+            self.propose(AutomationChange::Fence, &Options::default())
                 .await?;
         }
         Ok(is_fenced)
@@ -146,7 +149,7 @@ impl Node {
             let id = format!("c{}", &random_token()?[..12])
                 .parse()
                 .map_err(ApiError::internal)?;
-            self.change_operations(AutomationChange::Identify(id), &Options::default())
+            self.propose(AutomationChange::Identify(id), &Options::default())
                 .await?;
         }
     }
@@ -183,17 +186,8 @@ impl Node {
             )
             .map(|it| (it, state.revision))
         };
-        let cluster = self.cluster.clone();
-        // In a task of its own, because the daemon's other loops share this one.
-        let encoded = tokio::spawn(async move {
-            cluster
-                .current()
-                .await?
-                .scan(encode)
-                .await
-                .map_err(ApiError::internal)
-        });
-        let (json, revision) = encoded.await.map_err(ApiError::internal)??;
+        let encoded = self.cluster.encode_state(encode).await?;
+        let (json, revision) = encoded.map_err(ApiError::internal)?;
         self.open_state_volume(&name, Generation(revision)).await?;
         let (snapshot, mut older) = (
             format!("r{revision:020}"),
@@ -287,7 +281,7 @@ impl Node {
             lost_secrets,
         });
         restored.left_out = left_out;
-        self.change_operations(AutomationChange::Restore(state), &Options::default())
+        self.propose(AutomationChange::Restore(state), &Options::default())
             .await?;
         self.cluster.compact().await;
         Ok(restored)
@@ -305,11 +299,7 @@ impl Node {
         let share = self
             .read(|state| keys::share(state, &keyring, false))
             .await?;
-        Ok(self
-            .cluster
-            .commit(None, Change::Keys(share))
-            .await
-            .map(drop)?)
+        Ok(self.cluster.commit(None, share).await.map(drop)?)
     }
 
     /// Tries the cluster's nodes, which also works from a copy of its store, and then the store, which also works from

@@ -21,7 +21,7 @@ use orchestrator_state::{
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::backups::{Backend, Backups};
+use crate::controllers::backups::Backend;
 use crate::resources::IfExists;
 use crate::resources::names::Link;
 use crate::{ApiError, Caller, Node, Result};
@@ -31,7 +31,7 @@ const KEEP_DELETED_DAYS_MAX: u16 = 3650;
 /// Disks that a restore downloads at once.
 const DOWNLOADS_MAX: usize = 4;
 
-impl Backend for &Node {
+impl Backend for Node {
     async fn is_fenced(&self) -> bool {
         self.notice_fence().await.unwrap_or(false)
     }
@@ -60,17 +60,6 @@ impl Backend for &Node {
 }
 
 impl Node {
-    /// Never returns.
-    pub async fn run_backups(&self) {
-        let backups = Backups {
-            cluster: self.cluster.clone(),
-            operations: self.operations.clone(),
-            disks: self.disks.clone(),
-            backend: self,
-        };
-        backups.run().await;
-    }
-
     pub async fn keep_deleted(&self, policy: Name, days: u16, options: &Options) -> Result<Done> {
         if days > KEEP_DELETED_DAYS_MAX {
             return Err(ApiError::invalid(format!(

@@ -14,7 +14,7 @@ impl<H: Hypervisor, S> Node<H, S> {
     pub async fn activity(&self, options: &Options) -> Vec<VmActivity> {
         let mut found = self.local_activity().await.unwrap_or_default();
         if !options.passed_on {
-            let peers = self.peers();
+            let peers = crate::peer::Peer::all(&self.cluster);
             let requests = join_all(
                 peers
                     .iter()

@@ -11,6 +11,8 @@ use blixard_api::requirements::{Requirement, Side};
 use blixard_api::storage::Class;
 
 use crate::Node;
+use crate::controllers::scrub;
+use orchestrator_cluster::trigger;
 use orchestrator_node::agent::plan::LEASE;
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_runtime::metrics::METRICS;
@@ -90,7 +92,7 @@ impl Node {
             report.check("version", state.schema == SCHEMA, Severity::Warning, "some nodes run an older blixardd; run `blixard cluster upgrade`");
             report.check("fence", !state.automation.is_fenced, Severity::Failed, ResourceError::Fenced);
             report.check("CA", !state.keys.is_rotating(), Severity::Warning, crate::actions::nodes::pending_rotation(state).unwrap_or_default());
-            let problems = state.automation.backups.values().filter_map(|it| crate::recovery::backups::problem(it, now_ms()));
+            let problems = state.automation.backups.values().filter_map(|it| crate::controllers::backups::problem(it, now_ms()));
             let problems = Vec::from_iter(problems).join("; ");
             report.check("backups", problems.is_empty(), Severity::Warning, format!("{problems}; see `blixard backup list`"));
             let salvage = Vec::from_iter(state.salvage_notes().take(NAMED_MAX).map(|(vm, note)| format!("VM `{vm}`: {note}"))).join(". ");
@@ -108,10 +110,10 @@ impl Node {
             check_hardware(state, &mut report);
             security::check_tokens(state, &mut report);
         });
-        let damaged = self.scrub_status().await.unwrap_or_default().damaged;
+        let damaged = scrub::status(&self.disks).await.unwrap_or_default().damaged;
         let named = Vec::from_iter(damaged.keys().take(NAMED_MAX).map(String::as_str)).join(", ");
         report.check("scrub", damaged.is_empty(), Severity::Failed, format!("{} volumes or snapshots in the store are damaged: {named}; see docs/runbooks/volume-vanished.md", damaged.len()));
-        let findings = self.certificate_findings();
+        let findings = crate::controllers::certificates::findings(&self.cluster);
         let problems = findings
             .iter()
             .filter_map(|it| Some(format!("ingress `{}`: {}", it.route, it.problem.as_ref()?)));
@@ -136,6 +138,16 @@ impl Node {
         );
         report.check("quorum", self.cluster.cut_off_for() < LEASE, Severity::Failed, "it cannot reach a majority; check the other nodes and the firewall for their `listen` ports");
         self.check_conditions(&mut report, peer_ms);
+        let stuck = trigger::stuck(&self.cluster).into_iter();
+        report.list(
+            "controllers",
+            stuck.map(|(name, time)| {
+                format!(
+                    "`{name}` has made no progress for {} s; see blixardd's log, or restart it",
+                    time.as_secs()
+                )
+            }),
+        );
         let health = tokio::time::timeout(GLIDEFS_WAIT_MAX, self.disks.api.bytes("/healthz")).await;
         report.check(
             "GlideFS",

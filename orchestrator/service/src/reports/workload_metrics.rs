@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::metrics::{Labels, Scrape, identity, label};
 use crate::Node;
-use crate::certificates::Verdict;
+use crate::controllers::certificates::Verdict;
 
 /// A guest can stall its hypervisor. Its VM then has no series in this scrape.
 const SAMPLE_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -85,7 +85,7 @@ impl Node {
     }
 
     pub(super) fn ingress_metrics(&self, scrape: &mut Scrape) {
-        let findings = self.certificate_findings();
+        let findings = crate::controllers::certificates::findings(&self.cluster);
         self.cluster.known().look(|state| {
             let route = |key| identity(state, "route", Kind::Ingress, key);
             let responses = self

@@ -7,7 +7,7 @@ use blixard_api::recovery::PolicyStatus;
 use blixard_api::requests::Options;
 
 use super::{Deletion, Host, Localizer, Rules};
-use crate::recovery::backups::next_ms;
+use crate::controllers::backups::next_ms;
 use crate::{ApiError, Node, Result};
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_state::{AutomationChange, Change, Done, Kind, State};
@@ -89,7 +89,7 @@ impl Rules for kinds::Backup {
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
-        node.change_operations(AutomationChange::Delete(Kind::Backup, key), options)
+        node.propose(AutomationChange::Delete(Kind::Backup, key), options)
             .await
     }
 }

@@ -60,11 +60,8 @@ impl Rules for kinds::Bucket {
         for secret in &mut secrets {
             secret.0 = node.cluster.seal(&secret.0).await?;
         }
-        node.propose(
-            Change::Ceph(CephChange::PutBucket { spec, secrets }),
-            options,
-        )
-        .await
+        node.propose(CephChange::PutBucket { spec, secrets }, options)
+            .await
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
@@ -77,7 +74,6 @@ impl Rules for kinds::Bucket {
             .delete_bucket(&key)
             .await
             .map_err(ApiError::conflict)?;
-        node.propose(Change::Ceph(CephChange::DeleteBucket(key)), options)
-            .await
+        node.propose(CephChange::DeleteBucket(key), options).await
     }
 }

@@ -108,10 +108,10 @@ impl Rules for kinds::Deployment {
 
     async fn delete(node: &Node, key: Name, how: Deletion, options: &Options) -> Result<Done> {
         node.propose(
-            Change::Deployment(DeploymentChange::Delete {
+            DeploymentChange::Delete {
                 name: key,
                 keep_disks: how.keep_disks,
-            }),
+            },
             options,
         )
         .await

@@ -77,7 +77,7 @@ impl Rules for kinds::Gitops {
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
-        node.change_operations(AutomationChange::Delete(Kind::Gitops, key), options)
+        node.propose(AutomationChange::Delete(Kind::Gitops, key), options)
             .await
     }
 }

@@ -112,8 +112,7 @@ impl Rules for kinds::Ingress {
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
-        node.propose(Change::Route(RouteChange::DeleteIngress(key)), options)
-            .await
+        node.propose(RouteChange::DeleteIngress(key), options).await
     }
 }
 

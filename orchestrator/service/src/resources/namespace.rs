@@ -55,10 +55,7 @@ impl Rules for kinds::Namespace {
                 "the namespace `default` cannot be deleted",
             ));
         }
-        node.propose(
-            Change::Tenancy(TenancyChange::DeleteNamespace(key)),
-            options,
-        )
-        .await
+        node.propose(TenancyChange::DeleteNamespace(key), options)
+            .await
     }
 }

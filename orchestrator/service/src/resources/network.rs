@@ -115,11 +115,8 @@ impl Rules for kinds::Network {
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
-        node.propose(
-            Change::Network(NetworkChange::Delete { name: key }),
-            options,
-        )
-        .await
+        node.propose(NetworkChange::Delete { name: key }, options)
+            .await
     }
 }
 

@@ -79,12 +79,7 @@ impl Node {
 
     async fn wait_for_change(&self, after: Option<u64>) {
         let known = self.cluster.known();
-        let mut changes = known.changes();
-        let changed = async {
-            while Some(known.look(|state| state.revision)) <= after
-                && changes.changed().await.is_ok()
-            {}
-        };
+        let changed = known.until(|state| Some(state.revision) > after);
         tokio::time::timeout(CHANGE_WAIT_MAX, changed).await.ok();
     }
 }

@@ -84,7 +84,6 @@ impl Rules for kinds::Service {
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
-        node.propose(Change::Route(RouteChange::DeleteService(key)), options)
-            .await
+        node.propose(RouteChange::DeleteService(key), options).await
     }
 }

@@ -74,8 +74,7 @@ impl Rules for kinds::Token {
     }
 
     async fn delete(node: &Node, key: Name, _: Deletion, options: &Options) -> Result<Done> {
-        node.propose(Change::Tenancy(TenancyChange::RevokeToken(key)), options)
-            .await
+        node.propose(TenancyChange::RevokeToken(key), options).await
     }
 }
 
@@ -100,10 +99,7 @@ impl Node {
         let secret = format!("blx_{}", random_token()?);
         let hash = blake3::hash(secret.as_bytes()).to_string();
         self.cluster
-            .commit(
-                None,
-                Change::Tenancy(TenancyChange::CreateToken { token, hash }),
-            )
+            .commit(None, TenancyChange::CreateToken { token, hash })
             .await?;
         Ok(secret)
     }

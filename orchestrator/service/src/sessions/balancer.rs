@@ -232,11 +232,11 @@ impl<H: Hypervisor, S> Node<H, S> {
                 .map_err(|error| error.to_string())?,
             format!("/cluster/ports/{vm}/{generation}/{port}"),
         );
-        let (known, mut changes) = (self.cluster.known(), self.cluster.known().changes());
+        let known = self.cluster.known();
         tokio::select! {
             opened = Box::pin(other.open(&path)) => Ok(Box::new(opened.map_err(|error| error.to_string())?)),
             // A lost node never responds, and its VM fails over long before the request times out.
-            _ = changes.wait_for(|_| known.look(|state| state.vms.get(vm)?.runs_at()) != Some(endpoint.at)) => Err("the VM left the node".to_owned()),
+            () = known.until(|it| it.vms.get(vm).and_then(|it| it.runs_at()) != Some(endpoint.at)) => Err("the VM left the node".to_owned()),
         }
     }
 }

@@ -281,6 +281,7 @@ impl Storage for Here {
     }
 
     async fn delete(&self, disk: &Name, generation: Generation) -> Result<(), DiskError> {
+        let disk = &crate::sim::controllers::export(self.node, disk);
         self.stage.take_time().await;
         let mut things = self.store(disk)?;
         let newer = things

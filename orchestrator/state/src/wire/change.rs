@@ -319,6 +319,17 @@ topics! {
     Snapshot(SnapshotChange)
     Live(LiveChange)
     Sandbox(SandboxChange)
+    Keys(KeyChange)
+    Volume(VolumeChange)
+    Ceph(CephChange)
+    Network(NetworkChange)
+    Route(RouteChange)
+    Deployment(DeploymentChange)
+    Automation(AutomationChange)
+    Function(FunctionChange)
+    Grant(GrantChange)
+    Tenancy(TenancyChange)
+    Certificate(crate::CertificateChange)
 }
 
 impl VmChange {

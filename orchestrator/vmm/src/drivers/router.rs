@@ -1,4 +1,4 @@
-//! Implements [`Hypervisor`] by routing each call to the [`Driver`] that has the instance.
+//! Routes each call to the driver that has the instance: the runner, or else QEMU.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,103 +9,55 @@ use blixard_api::client::Stream;
 use blixard_api::definition::Hardware;
 use blixard_api::model::{Generation, Name, VmSpec};
 use blixard_api::platform::Vmm;
-use futures_util::future::OptionFuture;
 use orchestrator_runtime::program;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{Drivers, VERSION_WAIT_MAX, version};
-use crate::driver::{Driver, StartMode};
 use crate::memory::{Capture, Paging};
-use crate::qemu::events::Events;
 use crate::qemu::{self, Qemu};
-use crate::runner::Runner;
-use crate::{Activity, Capabilities, Devices, Hypervisor, HypervisorError, VmInstance};
+use crate::{Activity, Capabilities, Devices, Hypervisor, Result, StartMode, VmInstance};
 
-type Result<T = ()> = std::result::Result<T, HypervisorError>;
-
-/// A set of drivers.
-trait Router: Sync {
-    fn qemu(&self) -> &Qemu;
-    fn runner(&self) -> Option<&Runner>;
-    fn events(&self) -> Option<&Events>;
-
-    fn runner_of(&self, name: &Name, generation: Generation) -> Option<&Runner> {
-        self.runner().filter(|it| it.has(name, generation))
-    }
-
+impl Drivers {
     /// Both drivers keep the console socket and the log in the same way.
     fn layout(&self, name: &Name, generation: Generation) -> &Qemu {
-        self.runner_of(name, generation)
-            .map_or(self.qemu(), |it| &it.layout)
+        if self.runner.has(name, generation) {
+            &self.runner.layout
+        } else {
+            &self.qemu
+        }
     }
 }
 
-impl Router for Drivers {
-    fn qemu(&self) -> &Qemu {
-        &self.qemu
-    }
-
-    fn runner(&self) -> Option<&Runner> {
-        Some(&self.runner)
-    }
-
-    fn events(&self) -> Option<&Events> {
-        Some(&self.events)
-    }
-}
-
-/// The released QEMU driver is also a hypervisor by itself.
-impl Router for Qemu {
-    fn qemu(&self) -> &Qemu {
-        self
-    }
-
-    fn runner(&self) -> Option<&Runner> {
-        None
-    }
-
-    fn events(&self) -> Option<&Events> {
-        None
-    }
-}
-
-/// Awaits a method of the runner if there is one, and otherwise of the QEMU driver.
 macro_rules! route {
-    ($self:ident, $runner:expr, $method:ident($($argument:expr),*)) => {
-        Ok(match $runner {
-            Some(runner) => Driver::$method(runner, $($argument),*).await?,
-            None => Driver::$method($self.qemu(), $($argument),*).await?,
-        })
+    ($self:ident, $vm:ident, $($call:tt)*) => {
+        route!($self, (&$vm.name, $vm.generation), $($call)*)
     };
-    ($self:ident, $method:ident($vm:ident $(, $argument:expr)*)) => {
-        route!($self, $self.runner_of(&$vm.name, $vm.generation), $method($vm $(, $argument)*))
+    ($self:ident, ($name:expr, $generation:expr), $($call:tt)*) => {
+        if $self.runner.has($name, $generation) { $self.runner.$($call)* } else { $self.qemu.$($call)* }
     };
 }
 
-impl<T: Router> Hypervisor for T {
+impl Hypervisor for Drivers {
     async fn list(&self) -> Result<Vec<VmInstance>> {
-        let mut all = self.qemu().list_with(self.events()).await?;
-        all.extend(
-            OptionFuture::from(self.runner().map(Runner::list))
-                .await
-                .transpose()?
-                .into_iter()
-                .flatten(),
-        );
+        let mut all = self.qemu.list_with(Some(&self.events)).await?;
+        all.extend(self.runner.list().await?);
         Ok(all)
     }
 
+    async fn changed(&self) {
+        self.events.changed().await;
+    }
+
     fn capabilities(&self) -> Capabilities {
-        self.qemu().limits()
+        self.qemu.capabilities()
     }
 
     fn default_hardware(&self) -> Hardware {
-        self.qemu().native_hardware()
+        self.qemu.default_hardware()
     }
 
     /// Asks each time, because the program can be replaced while the daemon runs.
     async fn firecracker_snapshot_version(&self) -> Option<(u32, u32)> {
-        self.runner()?;
         let mut command = tokio::process::Command::new(Vmm::Firecracker.program());
         version(
             &program::run(command.arg("--snapshot-version"), "", VERSION_WAIT_MAX)
@@ -115,7 +67,7 @@ impl<T: Router> Hypervisor for T {
     }
 
     async fn lacks(&self, spec: &VmSpec) -> Result<Option<String>> {
-        Ok(self.qemu().missing_file(spec).await?)
+        self.qemu.lacks(spec).await
     }
 
     async fn start(&self, spec: &VmSpec, generation: Generation) -> Result {
@@ -128,69 +80,54 @@ impl<T: Router> Hypervisor for T {
     }
 
     async fn start_with(&self, spec: &VmSpec, generation: Generation, devices: &Devices) -> Result {
-        let runner = self
-            .runner()
-            .filter(|_| devices.vmm != Vmm::Qemu || devices.runner.is_some());
-        route!(
-            self,
-            runner,
-            start(spec, generation, devices, StartMode::Boot)
-        )
+        if devices.vmm == Vmm::Qemu && devices.runner.is_none() {
+            return self.qemu.start_with(spec, generation, devices).await;
+        }
+        self.runner
+            .launch(spec, generation, devices, StartMode::Boot)
+            .await
     }
 
-    async fn receive_with(
-        &self,
-        spec: &VmSpec,
-        generation: Generation,
-        devices: &Devices,
-    ) -> Result {
-        let runner = self.runner().filter(|_| devices.vmm != Vmm::Qemu);
-        route!(
-            self,
-            runner,
-            start(spec, generation, devices, StartMode::Incoming)
-        )
+    async fn receive_with(&self, spec: &VmSpec, generation: Generation, with: &Devices) -> Result {
+        if with.vmm == Vmm::Qemu {
+            return self.qemu.receive_with(spec, generation, with).await;
+        }
+        self.runner
+            .launch(spec, generation, with, StartMode::Incoming)
+            .await
     }
 
     /// Both drivers keep their console logs in one directory.
     fn remembered(&self) -> BTreeSet<Name> {
-        let runners = self
-            .runner()
-            .into_iter()
-            .flat_map(|it| qemu::folders(&it.layout.machines))
-            .flatten();
-        runners
-            .map(|it| it.0)
-            .chain(self.qemu().names_with_files())
-            .collect()
+        let runners = qemu::folders(&self.runner.layout.machines).unwrap_or_default();
+        let runners = runners.into_iter().map(|(name, ..)| name);
+        runners.chain(self.qemu.remembered()).collect()
     }
 
     async fn forget(&self, name: &Name) -> Result {
-        if let Some(runner) = self.runner() {
-            runner.remove_exited(name).await?;
-            crate::sandbox::sweep(&runner.layout.machines);
-        }
-        Ok(self.qemu().delete_files(name).await?)
+        self.runner.remove_exited(name).await?;
+        crate::sandbox::sweep(&self.runner.layout.machines);
+        self.qemu.forget(name).await
     }
 
     async fn power_down(&self, vm: &VmInstance) -> Result {
-        route!(self, power_down(vm))
+        route!(self, vm, power_down(vm).await)
     }
 
     async fn end(&self, vm: &VmInstance) -> Result {
-        route!(self, kill(vm))
+        route!(self, vm, end(vm).await)
     }
 
     async fn pause(&self, vm: &VmInstance) -> Result {
-        route!(self, pause(vm))
+        route!(self, vm, pause(vm).await)
     }
 
     async fn resume(&self, vm: &VmInstance) -> Result {
-        route!(self, resume(vm))
+        route!(self, vm, resume(vm).await)
     }
 
     async fn activity(&self, vm: &VmInstance) -> Result<Activity> {
-        route!(self, activity(vm))
+        route!(self, vm, activity(vm).await)
     }
 
     async fn send<L: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
@@ -199,46 +136,35 @@ impl<T: Router> Hypervisor for T {
         line: L,
         downtime_max: Duration,
     ) -> Result {
-        route!(self, send(vm, line, downtime_max))
+        route!(self, vm, send(vm, line, downtime_max).await)
     }
 
     async fn finish_sending(&self, vm: &VmInstance) -> Result {
-        route!(self, finish_sending(vm))
+        route!(self, vm, finish_sending(vm).await)
     }
 
     async fn give_up_sending(&self, vm: &VmInstance) -> Result {
-        route!(self, resume(vm))
+        route!(self, vm, resume(vm).await)
     }
 
     async fn recall(&self, vm: &VmInstance, memory: impl AsyncRead + Unpin + Send) -> Result {
-        route!(self, load(vm, memory))
+        route!(self, vm, recall(vm, memory).await)
     }
 
     async fn capture(&self, vm: &VmInstance) -> Result<Capture> {
-        route!(self, capture(vm))
+        route!(self, vm, capture(vm).await)
     }
 
     fn paging(&self, vm: &VmInstance) -> io::Result<Paging> {
-        match self.runner_of(&vm.name, vm.generation) {
-            Some(runner) => Driver::paging(runner, vm),
-            None => Driver::paging(self.qemu(), vm),
-        }
+        route!(self, vm, paging(vm))
     }
 
-    async fn connect_agent(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
-        route!(
-            self,
-            self.runner_of(name, generation),
-            connect_agent(name, generation)
-        )
+    async fn connect_agent(&self, name: &Name, placed: Generation) -> io::Result<Stream> {
+        route!(self, (name, placed), connect_agent(name, placed).await)
     }
 
-    async fn connect_migration(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
-        route!(
-            self,
-            self.runner_of(name, generation),
-            connect_migration(name, generation)
-        )
+    async fn connect_migration(&self, name: &Name, placed: Generation) -> io::Result<Stream> {
+        route!(self, (name, placed), connect_migration(name, placed).await)
     }
 
     async fn connect_port(
@@ -247,8 +173,7 @@ impl<T: Router> Hypervisor for T {
         generation: Generation,
         port: NonZeroU16,
     ) -> io::Result<Stream> {
-        let stream = self.qemu().enter(name, (generation, port)).await;
-        Ok(Box::new(stream.map_err(io::Error::other)?))
+        self.qemu.connect_port(name, generation, port).await
     }
 
     async fn forward_port(
@@ -257,7 +182,7 @@ impl<T: Router> Hypervisor for T {
         generation: Generation,
         port: NonZeroU16,
     ) -> io::Result<Stream> {
-        self.qemu().open_port(name, generation, port).await
+        self.qemu.forward_port(name, generation, port).await
     }
 
     async fn forward_udp_port(
@@ -266,34 +191,28 @@ impl<T: Router> Hypervisor for T {
         generation: Generation,
         port: NonZeroU16,
     ) -> io::Result<u16> {
-        self.qemu().open_udp_port(name, generation, port).await
+        self.qemu.forward_udp_port(name, generation, port).await
     }
 
     async fn change_disks(&self, vm: &VmInstance, spec: &VmSpec, devices: &Devices) -> Result {
-        Ok(self.qemu().plug_disks(vm, spec, devices).await?)
+        self.qemu.change_disks(vm, spec, devices).await
     }
 
     async fn connect_console(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
-        Ok(Box::new(
-            self.layout(name, generation)
-                .console(name, generation)
-                .await?,
-        ))
+        let layout = self.layout(name, generation);
+        layout.connect_console(name, generation).await
     }
 
     async fn console_tail(&self, name: &Name, bytes_max: u64) -> Vec<u8> {
-        self.qemu()
-            .read_log(name, bytes_max)
-            .await
-            .unwrap_or_default()
+        self.qemu.console_tail(name, bytes_max).await
     }
 
     fn has_foreign_log(&self, name: &Name, created_ms: u64) -> bool {
-        self.qemu().has_foreign_log(name, created_ms)
+        self.qemu.has_foreign_log(name, created_ms)
     }
 
     async fn console_log(&self, name: &Name, bytes_max: u64) -> io::Result<Vec<u8>> {
-        self.qemu().read_log(name, bytes_max).await
+        self.qemu.console_log(name, bytes_max).await
     }
 
     async fn console_log_from(
@@ -302,12 +221,11 @@ impl<T: Router> Hypervisor for T {
         generation: Generation,
         offset: Option<u64>,
     ) -> io::Result<(Vec<u8>, u64)> {
-        self.layout(name, generation)
-            .read_log_from(name, generation, offset)
-            .await
+        let layout = self.layout(name, generation);
+        layout.console_log_from(name, generation, offset).await
     }
 
     fn guest_failure(&self, vm: &VmInstance) -> Option<String> {
-        self.layout(&vm.name, vm.generation).boot_failure(vm)
+        self.layout(&vm.name, vm.generation).guest_failure(vm)
     }
 }

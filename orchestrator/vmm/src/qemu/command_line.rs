@@ -9,7 +9,7 @@ use serde_json::json;
 use super::hotplug::{BRIDGE, Disk, IO_THREAD};
 use super::pages::RAM_BLOCK;
 
-use crate::driver::StartMode;
+use crate::StartMode;
 use crate::pages::RAM_FILE;
 use crate::{Devices, Interface};
 use blixard_api::definition::{Firmware, Hardware};

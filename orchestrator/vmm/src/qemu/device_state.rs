@@ -11,7 +11,8 @@ use std::path::Path;
 use serde_json::json;
 
 use super::qmp;
-use crate::DriverError;
+use crate::HypervisorError;
+use crate::Result;
 use crate::memory::{PAGE_BYTES, image, offset_of};
 
 pub(super) const FIRMWARE_BLOCK: &str = "pc.bios";
@@ -27,7 +28,7 @@ const RAM_SIZE: u64 = 0x04;
 const RAM_PAGE: u64 = 0x08;
 const RAM_END: u64 = 0x10;
 
-pub(super) async fn save(directory: &Path, firmware: &[u8]) -> Result<Vec<u8>, DriverError> {
+pub(super) async fn save(directory: &Path, firmware: &[u8]) -> Result<Vec<u8>> {
     let machine = qmp::tell(
         directory,
         "qom-get",
@@ -54,9 +55,7 @@ pub(super) async fn save(directory: &Path, firmware: &[u8]) -> Result<Vec<u8>, D
     let machine = machine.as_str().and_then(|it| it.strip_suffix("-machine"));
     machine
         .and_then(|it| complete(&saved, it, firmware))
-        .ok_or_else(|| {
-            DriverError::Failed("QEMU saved its devices in an unknown format".to_owned())
-        })
+        .ok_or_else(|| HypervisorError("QEMU saved its devices in an unknown format".to_owned()))
 }
 
 fn complete(saved: &[u8], machine: &str, firmware: &[u8]) -> Option<Vec<u8>> {

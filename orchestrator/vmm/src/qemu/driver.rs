@@ -1,27 +1,35 @@
 //! Starts a QEMU instance, and drives it over QMP.
 
+use std::collections::BTreeSet;
+use std::io;
+use std::num::NonZeroU16;
 use std::path::Path;
 use std::time::Duration;
 
-use blixard_api::client::{ReadWrite, Stream};
+use blixard_api::client::Stream;
+use blixard_api::definition::Hardware;
 use blixard_api::model::{Generation, Name, VmSpec};
 use serde_json::json;
-use tokio::io::AsyncRead;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::spawn_blocking;
 
 use super::command_line::{self, Machine};
 use super::launcher::Launcher;
-use super::{Accelerator, LOOK_EVERY, LOOK_WAIT_MAX, Qemu, failed, fencing, ports};
-use crate::driver::{Driver, Result, StartMode};
+use super::{
+    Accelerator, LOG_START, LOOK_EVERY, LOOK_WAIT_MAX, Qemu, failed, fencing, files, hotplug, ports,
+};
 use crate::memory::{Capture, Paging};
 use crate::{
-    Activity, Devices, DriverError, VmInstance, pages, process, qmp, sandbox, shares, socket,
+    Activity, Capabilities, Devices, Hypervisor, HypervisorError, Result, StartMode, VmInstance,
+    boot_failure, log, pages, process, qmp, sandbox, shares, socket,
 };
 
+const LOG_CHUNK_BYTES_MAX: u64 = 1 << 20;
 /// How long QEMU may take to quit before it is killed.
 const END_WAIT_MAX: Duration = Duration::from_secs(10);
 
-impl Driver for Qemu {
-    async fn start(
+impl Qemu {
+    pub(crate) async fn launch(
         &self,
         spec: &VmSpec,
         generation: Generation,
@@ -62,14 +70,88 @@ impl Driver for Qemu {
         }
         Ok(())
     }
+}
 
-    async fn send(
-        &self,
-        vm: &VmInstance,
-        stream: impl ReadWrite + 'static,
-        downtime_max: Duration,
-    ) -> Result {
+impl Hypervisor for Qemu {
+    async fn list(&self) -> Result<Vec<VmInstance>> {
+        self.list_with(None).await
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
+            cpus_max: command_line::CPUS_MAX,
+        }
+    }
+
+    fn default_hardware(&self) -> Hardware {
+        command_line::default_hardware(self.version, self.accelerator)
+    }
+
+    async fn lacks(&self, spec: &VmSpec) -> Result<Option<String>> {
+        for path in [&spec.kernel, &spec.initrd].into_iter().flatten() {
+            if let Some(why) = files::look(path).await? {
+                return Ok(Some(format!("{}: {why}", path.display())));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn start(&self, spec: &VmSpec, generation: Generation) -> Result {
+        self.start_with(spec, generation, &Devices::default()).await
+    }
+
+    async fn start_with(&self, spec: &VmSpec, generation: Generation, devices: &Devices) -> Result {
+        self.launch(spec, generation, devices, StartMode::Boot)
+            .await
+    }
+
+    async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result {
+        self.receive_with(spec, generation, &Devices::default())
+            .await
+    }
+
+    async fn receive_with(&self, spec: &VmSpec, generation: Generation, with: &Devices) -> Result {
+        self.launch(spec, generation, with, StartMode::Incoming)
+            .await
+    }
+
+    fn remembered(&self) -> BTreeSet<Name> {
+        let logs = std::fs::read_dir(&self.logs).into_iter().flatten();
+        let logs = logs.filter_map(|it| {
+            it.ok()?
+                .file_name()
+                .to_str()?
+                .split_once(".log")?
+                .0
+                .parse()
+                .ok()
+        });
+        let instances = self.folders().into_iter().flatten();
+        instances.map(|(name, ..)| name).chain(logs).collect()
+    }
+
+    async fn forget(&self, name: &Name) -> Result {
+        // Remove the directories of instances that exited on their own.
+        let leftovers = self.folders().map_err(failed(&self.machines))?;
+        for (_, _, path) in leftovers.iter().filter(|(it, ..)| it == name) {
+            if process::of(path).map_err(failed(path))?.is_none() {
+                std::fs::remove_dir_all(path).map_err(failed(path))?;
+            }
+        }
+        sandbox::sweep(&self.machines);
+        let log = self.log(name);
+        log::delete(&log).map_err(failed(&log))
+    }
+
+    async fn send<L>(&self, vm: &VmInstance, stream: L, downtime_max: Duration) -> Result
+    where
+        L: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
         self.send_over(vm, stream, downtime_max).await
+    }
+
+    async fn give_up_sending(&self, vm: &VmInstance) -> Result {
+        self.resume(vm).await
     }
 
     async fn power_down(&self, machine: &VmInstance) -> Result {
@@ -79,7 +161,7 @@ impl Driver for Qemu {
             .map(drop)
     }
 
-    async fn kill(&self, machine: &VmInstance) -> Result {
+    async fn end(&self, machine: &VmInstance) -> Result {
         let folder = self.folder_of(machine);
         let quits = qmp::tell(&folder, "quit", json!({}));
         // Kill an unresponsive QEMU immediately. It may also have exited already.
@@ -122,7 +204,7 @@ impl Driver for Qemu {
         let folder = self.folder_of(machine);
         let status = qmp::tell(&folder, "query-status", json!({})).await?;
         if status["status"] != "running" {
-            return Err(DriverError::NotRunning);
+            return Err(HypervisorError("the VM is not running".to_owned()));
         }
         let said = qmp::tell(&folder, "query-blockstats", json!({})).await?;
         let disks = said.as_array().into_iter().flatten();
@@ -132,7 +214,7 @@ impl Driver for Qemu {
             busy: process::of(&folder)
                 .map_err(failed(&folder))?
                 .and_then(process::busy)
-                .ok_or(DriverError::Exited)?,
+                .ok_or_else(|| HypervisorError("QEMU has exited".to_owned()))?,
             written_bytes: written.sum(),
             connections: ports::connections(&folder).await?,
             is_kept_awake: is_kept_awake(&folder).await?,
@@ -143,11 +225,11 @@ impl Driver for Qemu {
         self.finish(machine).await
     }
 
-    async fn load(&self, machine: &VmInstance, memory: impl AsyncRead + Unpin + Send) -> Result {
+    async fn recall(&self, machine: &VmInstance, memory: impl AsyncRead + Unpin + Send) -> Result {
         self.take_memory(machine, memory).await
     }
 
-    fn paging(&self, instance: &VmInstance) -> std::io::Result<Paging> {
+    fn paging(&self, instance: &VmInstance) -> io::Result<Paging> {
         self.find_paging(instance)
     }
 
@@ -155,20 +237,89 @@ impl Driver for Qemu {
         self.capture_pages(instance).await
     }
 
-    async fn connect_agent(&self, name: &Name, generation: Generation) -> std::io::Result<Stream> {
+    async fn connect_agent(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
         Ok(self.gate_agent(
             name,
             socket::connect(&self.folder(name, generation), "agent").await?,
         ))
     }
 
-    async fn connect_migration(
+    async fn connect_migration(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
+        let directory = self.folder(name, generation);
+        Ok(Box::new(socket::connect(&directory, "incoming").await?))
+    }
+
+    async fn connect_port(
         &self,
         name: &Name,
         generation: Generation,
-    ) -> std::io::Result<Stream> {
-        let directory = self.folder(name, generation);
-        Ok(Box::new(socket::connect(&directory, "incoming").await?))
+        port: NonZeroU16,
+    ) -> io::Result<Stream> {
+        let stream = self.enter(name, (generation, port)).await;
+        Ok(Box::new(stream.map_err(io::Error::other)?))
+    }
+
+    async fn forward_port(
+        &self,
+        name: &Name,
+        generation: Generation,
+        port: NonZeroU16,
+    ) -> io::Result<Stream> {
+        let stream = ports::try_connect(&self.folder(name, generation), port).await;
+        Ok(Box::new(stream.map_err(io::Error::other)?))
+    }
+
+    async fn forward_udp_port(
+        &self,
+        name: &Name,
+        generation: Generation,
+        port: NonZeroU16,
+    ) -> io::Result<u16> {
+        let forwarded = ports::forward_udp(&self.folder(name, generation), port).await;
+        forwarded.map_err(io::Error::other)
+    }
+
+    async fn change_disks(&self, vm: &VmInstance, spec: &VmSpec, devices: &Devices) -> Result {
+        hotplug::change_disks(&self.folder_of(vm), &self.disks, spec, devices).await
+    }
+
+    async fn connect_console(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
+        Ok(Box::new(self.console(name, generation).await?))
+    }
+
+    async fn console_tail(&self, name: &Name, bytes_max: u64) -> Vec<u8> {
+        self.console_log(name, bytes_max).await.unwrap_or_default()
+    }
+
+    fn has_foreign_log(&self, name: &Name, created_ms: u64) -> bool {
+        log::is_foreign(&self.log(name), created_ms)
+    }
+
+    async fn console_log(&self, name: &Name, bytes_max: u64) -> io::Result<Vec<u8>> {
+        let log = self.log(name);
+        spawn_blocking(move || log::end(&log, bytes_max)).await?
+    }
+
+    async fn console_log_from(
+        &self,
+        name: &Name,
+        generation: Generation,
+        offset: Option<u64>,
+    ) -> io::Result<(Vec<u8>, u64)> {
+        let (log, start) = (
+            self.log(name),
+            self.folder(name, generation).join(LOG_START),
+        );
+        let read = move || {
+            let offset = offset.or_else(|| std::fs::read_to_string(start).ok()?.parse().ok());
+            let offset = offset.ok_or(io::ErrorKind::NotFound)?;
+            log::since(&log, offset, LOG_CHUNK_BYTES_MAX)
+        };
+        spawn_blocking(read).await?
+    }
+
+    fn guest_failure(&self, vm: &VmInstance) -> Option<String> {
+        boot_failure::find(&self.folder_of(vm), &self.log(&vm.name))
     }
 }
 

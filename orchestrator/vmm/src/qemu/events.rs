@@ -10,12 +10,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncWriteExt as _, Interest};
+use tokio::net::UnixStream;
 use tokio::time::{Instant, timeout};
 
 use crate::{Status, socket};
@@ -42,6 +43,23 @@ impl Events {
     pub(super) fn retain(&self, directories: &BTreeSet<&Path>) {
         self.listeners()
             .retain(|it, _| directories.contains(it.as_path()));
+    }
+
+    /// Returns after an event or an exit that is new since the last call.
+    pub(crate) async fn changed(&self) {
+        std::future::poll_fn(|context| {
+            let mut outcome = Poll::Pending;
+            for listener in self.listeners().values() {
+                if listener.stream.poll_read_ready(context).is_ready() {
+                    // This clears the readiness, and leaves the data for `read`.
+                    let clear = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
+                    listener.stream.try_io(Interest::READABLE, clear).ok();
+                    outcome = Poll::Ready(());
+                }
+            }
+            outcome
+        })
+        .await;
     }
 
     /// Awaits `query` unless the VM is known to run.
@@ -82,7 +100,7 @@ impl Events {
             .write_all(b"{\"execute\": \"qmp_capabilities\"}\n")
             .await?;
         let listener = Listener {
-            stream: stream.into_std()?,
+            stream,
             lines: 0,
             running_at: None,
         };
@@ -96,7 +114,9 @@ impl Events {
     fn read(&self, directory: &Path) -> Option<(usize, Option<Instant>)> {
         let (mut listeners, mut received) = (self.listeners(), Vec::new());
         let it = listeners.get_mut(directory)?;
-        let read = (&it.stream).take(READ_BYTES_MAX).read_to_end(&mut received);
+        // Not through Tokio, which may not know yet that the socket is readable.
+        let socket = socket2::SockRef::from(&it.stream);
+        let read = (&*socket).take(READ_BYTES_MAX).read_to_end(&mut received);
         if !received.is_empty() {
             it.lines += received.split(|it| *it == b'\n').count() - 1;
             it.running_at = None;
@@ -121,7 +141,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_vm_is_queried_only_after_an_event_an_exit_or_a_long_silence() {
         let ((stream, mut qemu), events, directory) = (
-            UnixStream::pair().unwrap(),
+            std::os::unix::net::UnixStream::pair().unwrap(),
             Events::default(),
             tempfile::tempdir().unwrap(),
         );
@@ -129,7 +149,7 @@ mod tests {
         events.listeners().insert(
             directory.path().to_owned(),
             Listener {
-                stream,
+                stream: UnixStream::from_std(stream).unwrap(),
                 lines: 0,
                 running_at: None,
             },
@@ -151,7 +171,12 @@ mod tests {
         }
         tokio::time::advance(QUERY_INTERVAL).await;
         assert_eq!([is_queried().await, is_queried().await], [true, false]);
+        let has_changed = async || timeout(QUERY_INTERVAL, events.changed()).await.is_ok();
+        has_changed().await;
+        assert!(!has_changed().await);
         qemu.shutdown(std::net::Shutdown::Both).unwrap();
+        assert!(has_changed().await);
         assert!(is_queried().await);
+        assert!(!has_changed().await);
     }
 }

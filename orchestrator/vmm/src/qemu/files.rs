@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-use crate::DriverError;
+use crate::HypervisorError;
+use crate::Result;
 
 /// Timeout for a check. A retry may still succeed.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -25,7 +26,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 static ASKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Returns a message if the file is unreadable. An error means unknown.
-pub(super) async fn look(path: &Path) -> Result<Option<String>, DriverError> {
+pub(super) async fn look(path: &Path) -> Result<Option<String>> {
     let looking = async {
         while !asked().insert(path.to_owned()) {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -34,15 +35,15 @@ pub(super) async fn look(path: &Path) -> Result<Option<String>, DriverError> {
         let looked = tokio::task::spawn_blocking(move || {
             let found = open(&path);
             asked().remove(&path);
-            found.map_err(|error| DriverError::Failed(format!("{}: {error}", path.display())))
+            found.map_err(|error| HypervisorError(format!("{}: {error}", path.display())))
         });
         let looked = looked.await;
-        looked.map_err(|error| DriverError::Failed(error.to_string()))?
+        looked.map_err(|error| HypervisorError(error.to_string()))?
     };
     let found = tokio::time::timeout(WAIT_MAX, looking).await;
     found.unwrap_or_else(|_late| {
         let text = format!("{}: the filesystem is not responding", path.display());
-        Err(DriverError::Failed(text))
+        Err(HypervisorError(text))
     })
 }
 

@@ -17,14 +17,13 @@ use tokio::time::{Instant, sleep};
 
 use super::command_line::{CLOUD_INIT, nbd_blockdev, serial};
 use super::{LOOK_EVERY, qmp};
-use crate::{Devices, DriverError};
+use crate::Result;
+use crate::{Devices, HypervisorError};
 
 /// The root bus of `q35` has no hot-plug slots.
 pub(super) const BRIDGE: &str = "disks";
 pub(super) const IO_THREAD: &str = "disk-io";
 const EJECT_WAIT_MAX: Duration = Duration::from_secs(30);
-
-type Result<T = ()> = std::result::Result<T, DriverError>;
 
 pub(super) struct Disk {
     /// The disk's hot-plug slot, or its index if it has none.
@@ -189,7 +188,7 @@ impl Monitor<'_> {
                     .await?;
             }
             if Instant::now() > deadline {
-                return Err(DriverError::Failed("the guest did not release the disk within 30 s; its kernel needs ACPI PCI hot-plug".to_owned()));
+                return Err(HypervisorError("the guest did not release the disk within 30 s; its kernel needs ACPI PCI hot-plug".to_owned()));
             }
             sleep(5 * LOOK_EVERY).await;
         }

@@ -12,7 +12,8 @@ use tokio::net::UnixStream;
 use tokio::time::Instant;
 
 use super::{LOOK_EVERY, Qemu, failed, qmp};
-use crate::{DriverError, Hypervisor as _, VmInstance};
+use crate::Result;
+use crate::{Hypervisor as _, HypervisorError, VmInstance};
 
 const BYTES_PER_S_MAX: u64 = 1 << 32;
 /// Long enough to transfer a large VM's memory.
@@ -26,7 +27,7 @@ impl Qemu {
         machine: &VmInstance,
         mut line: L,
         downtime_max: Duration,
-    ) -> Result<(), DriverError>
+    ) -> Result
     where
         L: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -74,7 +75,7 @@ impl Qemu {
     }
 
     /// Cancels a migration left waiting by a crashed daemon.
-    async fn end_older(&self, folder: &Path) -> Result<(), DriverError> {
+    async fn end_older(&self, folder: &Path) -> Result {
         qmp::tell(folder, "migrate_cancel", json!({})).await?;
         let began = Instant::now();
         while began.elapsed() < FINISH_WAIT_MAX {
@@ -85,10 +86,10 @@ impl Qemu {
             tokio::time::sleep(LOOK_EVERY).await;
         }
         let text = "an earlier memory transfer has not finished";
-        Err(DriverError::Failed(text.to_owned()))
+        Err(HypervisorError(text.to_owned()))
     }
 
-    pub(super) async fn finish(&self, machine: &VmInstance) -> Result<(), DriverError> {
+    pub(super) async fn finish(&self, machine: &VmInstance) -> Result {
         let state = json!({"state": "pre-switchover"});
         qmp::tell(&self.folder_of(machine), "migrate-continue", state).await?;
         self.wait_for(machine, "completed", FINISH_WAIT_MAX).await
@@ -98,7 +99,7 @@ impl Qemu {
         &self,
         machine: &VmInstance,
         mut memory: impl AsyncRead + Unpin + Send,
-    ) -> Result<(), DriverError> {
+    ) -> Result {
         let folder = self.folder_of(machine);
         let line = self
             .connect_migration(&machine.name, machine.generation)
@@ -115,21 +116,16 @@ impl Qemu {
                 // The device state of a mapped image loads within milliseconds.
                 Some("inmigrate") => tokio::time::sleep(LOOK_EVERY.min(began.elapsed() / 4)).await,
                 status => {
-                    return Err(DriverError::Failed(format!(
+                    return Err(HypervisorError(format!(
                         "cannot load the memory: {status:?}"
                     )));
                 }
             }
         }
-        Err(DriverError::Failed("memory transfer incomplete".to_owned()))
+        Err(HypervisorError("memory transfer incomplete".to_owned()))
     }
 
-    async fn wait_for(
-        &self,
-        machine: &VmInstance,
-        wanted: &str,
-        wait_max: Duration,
-    ) -> Result<(), DriverError> {
+    async fn wait_for(&self, machine: &VmInstance, wanted: &str, wait_max: Duration) -> Result {
         let folder = self.folder_of(machine);
         let began = Instant::now();
         loop {
@@ -140,9 +136,7 @@ impl Qemu {
             }
             if matches!(status, "failed" | "cancelled") || began.elapsed() > wait_max {
                 let why = said["error-desc"].as_str().unwrap_or(status);
-                return Err(DriverError::Failed(format!(
-                    "memory transfer failed: {why}"
-                )));
+                return Err(HypervisorError(format!("memory transfer failed: {why}")));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }

@@ -21,11 +21,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
 use super::{LOOK_EVERY, Qemu, device_state, process, qmp};
+use crate::Result;
 use crate::memory::Capture;
 use crate::memory::image::INDEX_AT;
 use crate::pages;
 use crate::pages::Region;
-use crate::{DriverError, VmInstance};
+use crate::{HypervisorError, VmInstance};
 
 /// QEMU's name for the RAM of `-m`. A mapped image keeps it, so that the VM can migrate to an instance without one.
 pub(super) const RAM_BLOCK: &str = "pc.ram";
@@ -36,7 +37,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 static CAPTURES: Mutex<Vec<Weak<PathBuf>>> = Mutex::new(Vec::new());
 
 impl Qemu {
-    pub(super) async fn capture_pages(&self, vm: &VmInstance) -> Result<Capture, DriverError> {
+    pub(super) async fn capture_pages(&self, vm: &VmInstance) -> Result<Capture> {
         let (directory, key) = (
             self.folder_of(vm),
             Arc::new(self.machines.join(vm.name.as_str())),
@@ -133,7 +134,7 @@ async fn wait_for_capture(key: &Path) {
     }
 }
 
-async fn monitor(directory: &Path, command: &str) -> Result<String, DriverError> {
+async fn monitor(directory: &Path, command: &str) -> Result<String> {
     Ok(qmp::tell(
         directory,
         "human-monitor-command",
@@ -146,11 +147,10 @@ async fn monitor(directory: &Path, command: &str) -> Result<String, DriverError>
 }
 
 /// QEMU prints `Host virtual address for 0x0 (pc.ram) is 0x7f…`.
-async fn host_address(directory: &Path, guest: u64) -> Result<u64, DriverError> {
+async fn host_address(directory: &Path, guest: u64) -> Result<u64> {
     let text = monitor(directory, &format!("gpa2hva {guest:#x}")).await?;
-    second_number(&text).ok_or_else(|| {
-        DriverError::Failed(format!("cannot find the guest's memory: {}", text.trim()))
-    })
+    second_number(&text)
+        .ok_or_else(|| HypervisorError(format!("cannot find the guest's memory: {}", text.trim())))
 }
 
 /// Each line has a name, a page size, an offset and the used size.

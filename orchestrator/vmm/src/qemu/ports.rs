@@ -24,7 +24,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::qmp;
-use crate::DriverError;
+use crate::HypervisorError;
+use crate::Result;
 
 /// A loopback address that the firewall rules open only to root.
 pub const FORWARD_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 98, 108, 120);
@@ -50,7 +51,7 @@ struct Way<'a> {
 }
 
 /// Connects to a port of the guest, and waits for it to listen.
-pub(super) async fn enter(folder: &Path, port: NonZeroU16) -> Result<TcpStream, DriverError> {
+pub(super) async fn enter(folder: &Path, port: NonZeroU16) -> Result<TcpStream> {
     let began = Instant::now();
     loop {
         match attempt(folder, port).await? {
@@ -62,7 +63,7 @@ pub(super) async fn enter(folder: &Path, port: NonZeroU16) -> Result<TcpStream, 
 }
 
 /// Makes one attempt. After a refusal, as by a server on the guest's loopback address, it makes none for a while.
-pub(super) async fn try_connect(folder: &Path, port: NonZeroU16) -> Result<TcpStream, DriverError> {
+pub(super) async fn try_connect(folder: &Path, port: NonZeroU16) -> Result<TcpStream> {
     let (_turn, refused) = (
         turn(folder, &format!("try-{port}")).await,
         folder.join(format!("refused-{port}")),
@@ -80,7 +81,7 @@ pub(super) async fn try_connect(folder: &Path, port: NonZeroU16) -> Result<TcpSt
     })
 }
 
-pub(super) async fn forward_udp(folder: &Path, port: NonZeroU16) -> Result<u16, DriverError> {
+pub(super) async fn forward_udp(folder: &Path, port: NonZeroU16) -> Result<u16> {
     let (_turn, known) = (
         turn(folder, "udp").await,
         folder.join(format!("udp-forward-{port}")),
@@ -94,7 +95,7 @@ pub(super) async fn forward_udp(folder: &Path, port: NonZeroU16) -> Result<u16, 
 }
 
 /// Returns `None` if the guest does not accept the connection.
-async fn attempt(folder: &Path, port: NonZeroU16) -> Result<Option<TcpStream>, DriverError> {
+async fn attempt(folder: &Path, port: NonZeroU16) -> Result<Option<TcpStream>> {
     let (_turn, known) = (
         turn(folder, &port.to_string()).await,
         folder.join(format!("forward-{port}")),
@@ -116,7 +117,7 @@ fn read_port(file: &Path) -> Option<u16> {
 }
 
 /// Adds the forward if the VM lacks it.
-async fn host_port(folder: &Path, protocol: &str, port: NonZeroU16) -> Result<u16, DriverError> {
+async fn host_port(folder: &Path, protocol: &str, port: NonZeroU16) -> Result<u16> {
     let find = |table: &str| {
         sockets(table, protocol)
             // A VM that an older release started has forwards on 127.0.0.1.
@@ -141,7 +142,7 @@ async fn host_port(folder: &Path, protocol: &str, port: NonZeroU16) -> Result<u1
     )
     .await?;
     find(&tell(folder).await?)
-        .ok_or_else(|| DriverError::Failed(format!("QEMU cannot forward port {port}: {output}")))
+        .ok_or_else(|| HypervisorError(format!("QEMU cannot forward port {port}: {output}")))
 }
 
 /// Waits until no other task has the same key for this VM.
@@ -157,8 +158,8 @@ async fn turn(folder: &Path, key: &str) -> Option<OwnedSemaphorePermit> {
     semaphore.acquire_owned().await.ok()
 }
 
-fn not_listening(port: NonZeroU16) -> DriverError {
-    DriverError::Failed(format!(
+fn not_listening(port: NonZeroU16) -> HypervisorError {
+    HypervisorError(format!(
         "the guest is not listening on port {port}, or only on 127.0.0.1"
     ))
 }
@@ -166,11 +167,7 @@ fn not_listening(port: NonZeroU16) -> DriverError {
 /// QEMU does not show which connection is ours. An earlier, retransmitted attempt may be accepted just after this one
 /// was refused, so a closed stream means failure even if another is established. The guest responds in order: if this
 /// attempt is still open when another is accepted, it will be accepted too.
-async fn is_accepted(
-    folder: &Path,
-    port: NonZeroU16,
-    stream: &TcpStream,
-) -> Result<bool, DriverError> {
+async fn is_accepted(folder: &Path, port: NonZeroU16, stream: &TcpStream) -> Result<bool> {
     let began = Instant::now();
     while began.elapsed() < HEAR_WAIT_MAX {
         let said = tell(folder).await?;
@@ -196,7 +193,7 @@ fn has_ended(stream: &TcpStream) -> bool {
 }
 
 /// Counts open connections to forwarded ports.
-pub(super) async fn connections(folder: &Path) -> Result<usize, DriverError> {
+pub(super) async fn connections(folder: &Path) -> Result<usize> {
     let said = tell(folder).await?;
     let listens = ways(&said).filter(|it| it.state == "HOST_FORWARD");
     let listens: Vec<u16> = listens.map(|it| it.here).collect();
@@ -204,7 +201,7 @@ pub(super) async fn connections(folder: &Path) -> Result<usize, DriverError> {
     Ok(open.count())
 }
 
-async fn tell(folder: &Path) -> Result<String, DriverError> {
+async fn tell(folder: &Path) -> Result<String> {
     let command = json!({"command-line": "info usernet"});
     let said = qmp::tell(folder, "human-monitor-command", command).await?;
     Ok(said.as_str().unwrap_or_default().to_owned())
@@ -213,7 +210,7 @@ async fn tell(folder: &Path) -> Result<String, DriverError> {
 /// QEMU's listen backlog is 1. On loopback, a handshake completes at once unless that is full, and the kernel would then
 /// wait a second before it tries again. So this starts over instead. Two callers at once could both pass the check of the
 /// backlog, and one would hang for half a minute.
-async fn connect(here: u16) -> Result<TcpStream, DriverError> {
+async fn connect(here: u16) -> Result<TcpStream> {
     let (began, address) = (
         Instant::now(),
         SocketAddr::from((FORWARD_ADDRESS, here)).into(),
@@ -235,7 +232,7 @@ async fn connect(here: u16) -> Result<TcpStream, DriverError> {
         Err(std::io::ErrorKind::TimedOut.into())
     };
     connecting.await.map_err(|error| {
-        DriverError::Failed(format!("cannot connect to loopback port {here}: {error}"))
+        HypervisorError(format!("cannot connect to loopback port {here}: {error}"))
     })
 }
 

@@ -1,6 +1,6 @@
 //! Function instances on Firecracker. Clones map the template's `memory` privately, and share its read-only `disk`.
 
-use crate::driver::StartMode;
+use crate::StartMode;
 use std::path::Path;
 use std::{fs, io};
 

@@ -1,6 +1,6 @@
 //! The command line of each hypervisor. Paths are relative to the working directory, so snapshots fit every node.
 
-use crate::driver::StartMode;
+use crate::StartMode;
 use std::io;
 
 use blixard_api::model::VmSpec;

@@ -4,7 +4,7 @@
 
 mod control;
 
-use crate::driver::StartMode;
+use crate::StartMode;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Stdio;

@@ -1,6 +1,7 @@
 //! The daemon's side of the guard: it passes on the quorum lease, and the list of VMs that the lease covers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::model::{Generation, NodeId};
@@ -10,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::agent::plan::LEASE;
 use orchestrator_cluster::raft::{AskError, Cluster};
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_state::{NodeChange, State};
 
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
@@ -129,12 +131,13 @@ impl Roster {
 #[derive(Clone, Debug)]
 pub struct Grant {
     pub lease: Lease<Instant>,
-    pub roster: Roster,
+    pub roster: Arc<Roster>,
 }
 
 /// Calls `send` several times a second, forever: with a grant while the node has a quorum, and otherwise with `None`.
 pub async fn renew(cluster: &Cluster, mut send: impl FnMut(Option<Grant>)) {
     let mut granted_until: Option<Instant> = None;
+    let (mut roster, mut revision) = (Arc::default(), None);
     loop {
         let now = Instant::now();
         let is_alone = cluster.is_alone();
@@ -150,16 +153,20 @@ pub async fn renew(cluster: &Cluster, mut send: impl FnMut(Option<Grant>)) {
             until = until.filter(|_| matches!(current, Ok(Ok(_))));
         }
         granted_until = until;
-        send(until.map(|end| {
-            grant(
-                cluster,
-                if is_alone {
-                    Lease::Forever
-                } else {
-                    Lease::Until(end)
-                },
-            )
-        }));
+        cluster.known().look(|state| {
+            if revision.replace(state.revision) != Some(state.revision) {
+                roster = Arc::new(Roster::of(state, cluster.me));
+            }
+        });
+        let lease = until.map(|end| {
+            if is_alone {
+                Lease::Forever
+            } else {
+                Lease::Until(end)
+            }
+        });
+        let roster = Arc::clone(&roster);
+        send(lease.map(|lease| Grant { lease, roster }));
         sleep(RENEW_INTERVAL).await;
     }
 }
@@ -179,7 +186,11 @@ pub async fn begin_maintenance(cluster: &Cluster, window_s: u32) -> Result<Grant
             };
             match announced.await {
                 Err(AskError::Unavailable(_)) => sleep(RENEW_INTERVAL).await,
-                announced => return announced.map(|_| grant(cluster, Lease::Maintenance(end))),
+                announced => {
+                    let roster = Arc::new(announced?.look(|state| Roster::of(state, cluster.me)));
+                    let lease = Lease::Maintenance(end);
+                    return Ok(Grant { lease, roster });
+                }
             }
         }
     });
@@ -190,30 +201,19 @@ pub async fn begin_maintenance(cluster: &Cluster, window_s: u32) -> Result<Grant
 /// Joining ends a maintenance window. This task ends one whose announcement was committed only after the restart.
 pub async fn end_late_maintenance(cluster: &Cluster) {
     let node = cluster.me;
+    let mut trigger = Trigger::new(cluster, "maintenance window", LEASE);
     loop {
-        sleep(LEASE).await;
-        if cluster
+        trigger.next().await;
+        let window_s = cluster
             .known()
-            .look(|state| state.nodes.get(&node)?.maintenance_s)
-            .is_some()
-        {
-            // The next iteration retries after a failure.
-            drop(
-                cluster
-                    .commit(
-                        None,
-                        NodeChange::Maintain {
-                            node,
-                            window_s: None,
-                        },
-                    )
-                    .await,
-            );
+            .look(|it| it.nodes.get(&node)?.maintenance_s);
+        if !trigger.idle_if(window_s.is_none()) {
+            let end = NodeChange::Maintain {
+                node,
+                window_s: None,
+            };
+            // The next pass retries after a failure.
+            drop(cluster.commit(None, end).await);
         }
     }
-}
-
-fn grant(cluster: &Cluster, lease: Lease<Instant>) -> Grant {
-    let roster = cluster.known().look(|state| Roster::of(state, cluster.me));
-    Grant { lease, roster }
 }

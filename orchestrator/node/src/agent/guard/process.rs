@@ -8,6 +8,7 @@ use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::client::{Address, Client};
@@ -22,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::lease::{Grant, Lease, Roster};
 use super::{Host, Instance, LEASE, Ownership, guard};
 use crate::storage;
-use orchestrator_vmm::Fencing;
+use orchestrator_vmm::drivers::NodeFencing;
 
 const SOCKET: &str = "guard.sock";
 const LOCK: &str = "guard.lock";
@@ -30,6 +31,7 @@ const LOG: &str = "guard.log";
 const ORDERS: &str = "guard.json";
 /// The content of the lock file. The daemon replaces a guard of another version.
 const VERSION: &str = "4";
+const NICE: i32 = -15;
 const MESSAGE_BYTES_MAX: usize = 64;
 const FOREVER: &str = "for ever";
 const MAINTENANCE: &str = "maintenance ";
@@ -37,11 +39,22 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The content of the roster file.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Orders {
-    roster: Roster,
+struct Orders<R = Roster> {
+    roster: R,
     /// The API of this node's GlideFS.
     address: String,
     token: Option<String>,
+}
+
+impl<R> Orders<R> {
+    fn with<T>(&self, roster: T) -> Orders<T> {
+        let (address, token) = (self.address.clone(), self.token.clone());
+        Orders {
+            roster,
+            address,
+            token,
+        }
+    }
 }
 
 /// The daemon's handle on the guard of its data directory.
@@ -51,7 +64,7 @@ pub struct Guard {
     socket: UnixDatagram,
     /// Set if this daemon started the guard.
     child: Option<Child>,
-    written: Option<Orders>,
+    written: Option<Orders<Arc<Roster>>>,
     /// The last write failed, and that was logged.
     is_failing: bool,
 }
@@ -80,7 +93,7 @@ impl Guard {
             token: crate::credentials::glidefs(glidefs).token,
         };
         if self.written.as_ref() != Some(&orders) {
-            if let Err(error) = write_orders(&self.directory, &orders) {
+            if let Err(error) = write_orders(&self.directory, &orders.with(&orders.roster)) {
                 if !std::mem::replace(&mut self.is_failing, true) {
                     tracing::error!(%error, "cannot write {ORDERS}, so the VMs' lease is not renewed; check the disk of the data directory");
                 }
@@ -141,7 +154,7 @@ fn dismiss(directory: &Path) {
     }
 }
 
-fn write_orders(directory: &Path, orders: &Orders) -> io::Result<()> {
+fn write_orders(directory: &Path, orders: &Orders<&Roster>) -> io::Result<()> {
     let partial = directory.join(ORDERS).with_extension("partial");
     let mut file = File::options()
         .write(true)
@@ -171,7 +184,7 @@ fn spawn(directory: &Path) -> io::Result<Child> {
 }
 
 /// The guard's main function. Returns when there is nothing to guard, or when another guard runs.
-pub async fn run(directory: &Path, fencing: impl Fencing) -> io::Result<()> {
+pub async fn run(directory: &Path) -> io::Result<()> {
     let mut lock = File::options()
         .write(true)
         .create(true)
@@ -181,11 +194,17 @@ pub async fn run(directory: &Path, fencing: impl Fencing) -> io::Result<()> {
         return Ok(());
     }
     lock.write_all(VERSION.as_bytes())?;
-    let host = LocalHost::bind(directory, fencing)?;
+    raise_priority();
+    let host = LocalHost::bind(directory)?;
     tokio::select! {
         () = guard(&host) => Ok(()),
         () = dismissed(&lock, directory) => Ok(()),
     }
+}
+
+/// Gives this thread the CPU before guests and the rest of the daemon. Without root, this does nothing.
+pub fn raise_priority() {
+    rustix::process::setpriority_process(None, NICE).ok();
 }
 
 async fn dismissed(lock: &File, directory: &Path) {
@@ -197,16 +216,18 @@ async fn dismissed(lock: &File, directory: &Path) {
     }
 }
 
-struct LocalHost<F> {
-    fencing: F,
+struct LocalHost {
+    fencing: NodeFencing,
     directory: PathBuf,
     socket: UnixDatagram,
     lease: Cell<Lease<Duration>>,
-    orders: RefCell<Orders>,
+    orders: RefCell<Orders<Arc<Roster>>>,
+    /// The file as it was last read.
+    text: RefCell<Vec<u8>>,
 }
 
-impl<F> LocalHost<F> {
-    fn bind(directory: &Path, fencing: F) -> io::Result<Self> {
+impl LocalHost {
+    fn bind(directory: &Path) -> io::Result<Self> {
         let path = directory.join(SOCKET);
         if path.exists() {
             std::fs::remove_file(&path)?;
@@ -220,27 +241,32 @@ impl<F> LocalHost<F> {
             socket,
             lease,
             orders: RefCell::default(),
-            fencing,
+            text: RefCell::default(),
+            fencing: NodeFencing::new(directory),
         })
     }
 }
 
-impl<F: Fencing> Host for LocalHost<F> {
+impl Host for LocalHost {
     fn now(&self) -> Duration {
         clock()
     }
 
-    fn lease(&self) -> (Lease<Duration>, Roster) {
+    fn lease(&self) -> (Lease<Duration>, Arc<Roster>) {
         let mut message = [0; MESSAGE_BYTES_MAX];
         while let Ok(len) = self.socket.recv(&mut message) {
             self.lease
                 .update(|lease| parse_lease(&message[..len]).unwrap_or(lease));
         }
-        let file = std::fs::read(self.directory.join(ORDERS));
-        if let Some(orders) = file.ok().and_then(|it| serde_json::from_slice(&it).ok()) {
-            self.orders.replace(orders);
+        if let Ok(text) = std::fs::read(self.directory.join(ORDERS))
+            && *self.text.borrow() != text
+            && let Ok(orders) = serde_json::from_slice::<Orders>(&text)
+        {
+            self.orders
+                .replace(orders.with(Arc::new(orders.roster.clone())));
+            self.text.replace(text);
         }
-        (self.lease.get(), self.orders.borrow().roster.clone())
+        (self.lease.get(), Arc::clone(&self.orders.borrow().roster))
     }
 
     fn instances(&self) -> Vec<Instance> {
@@ -325,23 +351,21 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let directory = root.path().join("long".repeat(40));
         std::fs::create_dir(&directory).expect("a directory");
-        let vms = directory.join("vms");
-        let fencing = orchestrator_vmm::qemu::fencing::QemuFencing { vms };
-        let host = LocalHost::bind(&directory, fencing).expect("a socket");
+        let host = LocalHost::bind(&directory).expect("a socket");
         let mut guard = Guard::new(&directory).expect("a socket");
         let glidefs = Client {
             address: Address::Tcp("127.0.0.1:1".to_owned()),
             token: None,
         };
         let roster = serde_json::json!({"trusts_store": true, "newest": 7, "placed": [7], "disks": {"7": ["web"]}});
-        let roster: Roster = serde_json::from_value(roster).expect("a roster");
+        let roster: Arc<Roster> = serde_json::from_value(roster).expect("a roster");
         let hour = Duration::from_secs(3600);
         let end = Instant::now() + hour;
         for lease in [Lease::Until(end), Lease::Forever, Lease::Maintenance(end)] {
             assert!(guard.grant(
                 Grant {
                     lease,
-                    roster: roster.clone()
+                    roster: Arc::clone(&roster)
                 },
                 &glidefs
             ));

@@ -8,11 +8,12 @@ use std::time::Duration;
 use blixard_api::client::ClientError;
 use blixard_api::model::{Generation, Name};
 use blixard_api::volume::ExportName;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_state::{
     CheckpointChange, ForkedVolume, OperationChange, OperationKind, State, Vm,
 };
 use orchestrator_vmm::Hypervisor;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::TASKS_MAX;
 use crate::agent::memory_volume::MemoryVolume;
@@ -344,6 +345,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         self.operations
             .0
             .send_modify(|inbox| inbox.failed.extend(unsure));
+        let mut trigger = Trigger::new(&self.cluster, "attached disks", ADMIT_INTERVAL);
         loop {
             let vms = self.cluster.known().look(|state| {
                 Vec::from_iter(
@@ -353,11 +355,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                         .cloned(),
                 )
             });
+            trigger.idle_if(vms.is_empty());
             for vm in vms {
                 // GlideFS may be restarting.
                 hotplug::admit(&self.disks, &vm).await.ok();
             }
-            sleep(ADMIT_INTERVAL).await;
+            trigger.next().await;
         }
     }
 }

@@ -131,9 +131,11 @@ impl MicroVms {
         .await?;
         self.store_start_set(version).await?;
         if !recipe.needs_devices {
-            // Instances resume with those pages in memory. After a failure, the release detaches it.
-            let detach = glidefs_client::Export::named(disk.as_str()).detach_without_boot_object();
-            self.disks.call(detach).await.ok();
+            // Instances resume with those pages in memory.
+            self.disks
+                .call(crate::storage::api(&disk).discard_working_set())
+                .await
+                .ok();
         }
         for part in &parts {
             self.disks.release(&volume(&version.id, part)).await?;

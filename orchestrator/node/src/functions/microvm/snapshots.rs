@@ -26,8 +26,9 @@ use super::{MicroVms, PARTS};
 use crate::functions::lock;
 use crate::storage::Storage as _;
 use orchestrator_cluster::raft::Cluster;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_runtime::clock::now_ms;
-use orchestrator_state::{Change, FunctionChange};
+use orchestrator_state::FunctionChange;
 use orchestrator_vmm::memory::image;
 use orchestrator_vmm::memory::image::{Header, RAM_AT};
 use orchestrator_vmm::memory::pager;
@@ -241,8 +242,9 @@ fn opener(server: &Path, volume: &Name, snapshot: &str) -> impl Fn() -> io::Resu
 impl MicroVms {
     /// Stores working sets, and unmaps snapshots that are no longer needed. The steward also deletes the volumes of deleted versions.
     pub async fn clean_up(&self, cluster: &Cluster) {
+        let mut trigger = Trigger::slow(cluster, "function cleanup", CLEANUP_INTERVAL);
         loop {
-            tokio::time::sleep(CLEANUP_INTERVAL).await;
+            trigger.next().await;
             self.cloner.sweep();
             let (ids, garbage): (BTreeSet<Name>, _) = cluster.known().look(|state| {
                 let versions = state
@@ -352,7 +354,7 @@ impl MicroVms {
                 .map_err(io::Error::other)?;
         }
         cluster
-            .commit(None, Change::Function(FunctionChange::Purged { id }))
+            .commit(None, FunctionChange::Purged { id })
             .await
             .map(drop)
             .map_err(io::Error::other)

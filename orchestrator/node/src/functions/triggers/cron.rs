@@ -14,6 +14,7 @@ use tokio::time::sleep;
 
 use crate::functions::{Event, Functions};
 use orchestrator_cluster::raft::AskError;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_runtime::tasks;
 use orchestrator_runtime::tasks::Task;
 use orchestrator_state::{Change, FunctionChange, State, Tick};
@@ -27,6 +28,7 @@ const PENDING_MAX: usize = 16;
 /// Never returns. `now_ms` is the wall clock.
 pub async fn run(functions: &Arc<Functions>, now_ms: impl Fn() -> u64) {
     let (cluster, mut deliveries) = (&functions.cluster, BTreeMap::new());
+    let mut trigger = Trigger::new(cluster, "schedules", INTERVAL);
     loop {
         let changes = match cluster.is_leader() {
             true => cluster
@@ -34,12 +36,9 @@ pub async fn run(functions: &Arc<Functions>, now_ms: impl Fn() -> u64) {
                 .look(|state| due(state, cluster.me, now_ms())),
             false => Vec::new(),
         };
-        let outcomes = futures_util::future::join_all(
-            changes
-                .into_iter()
-                .map(|it| cluster.commit(None, Change::Function(it))),
-        )
-        .await;
+        let outcomes =
+            futures_util::future::join_all(changes.into_iter().map(|it| cluster.commit(None, it)))
+                .await;
         let claimed = cluster.known().look(|state| {
             let ticks = state
                 .functions
@@ -56,7 +55,8 @@ pub async fn run(functions: &Arc<Functions>, now_ms: impl Fn() -> u64) {
         })
         .await;
         if !outcomes.iter().any(Result::is_ok) {
-            sleep(INTERVAL).await;
+            trigger.idle_if(cluster.known().look(|it| it.functions.all.is_empty()));
+            trigger.next().await;
         }
     }
 }

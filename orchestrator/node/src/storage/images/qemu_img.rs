@@ -4,13 +4,17 @@ use std::io;
 
 pub(crate) use glidefs_doors::image::Location;
 use glidefs_doors::image::not_installed;
+use orchestrator_runtime::program::harmless_environment;
+
+pub(crate) fn command() -> tokio::process::Command {
+    let mut command = tokio::process::Command::new("qemu-img");
+    command.env_clear().envs(harmless_environment());
+    command
+}
 
 /// Copies raw data between a file and an export, skipping zeros. `target` must be new, and is flushed.
 pub(crate) async fn copy(source: Location<'_>, target: Location<'_>) -> io::Result<()> {
-    let mut command = tokio::process::Command::new("qemu-img");
-    command
-        .env_clear()
-        .envs(orchestrator_runtime::program::harmless_environment());
+    let mut command = command();
     command.args([
         "convert",
         "-t",

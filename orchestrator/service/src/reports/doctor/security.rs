@@ -12,7 +12,7 @@ use orchestrator_vmm::sandbox;
 
 use super::Report;
 use crate::Node;
-use crate::certificates::{Certificate, Verdict, now_s};
+use crate::controllers::certificates::{Certificate, Verdict, now_s};
 
 const STORE_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(1);
 const TOKEN_WARNING_MS: u64 = 7 * 86_400_000;

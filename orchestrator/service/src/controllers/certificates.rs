@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use blixard_api::model::Name;
 use blixard_api::network::IngressSpec;
+use orchestrator_cluster::raft::Cluster;
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_state::State;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
-use tokio::time::{Instant, sleep};
-
-use crate::Node;
+use tokio::time::Instant;
 
 /// A certificate is expiring within this time of its end, or within a quarter of its lifetime if that is shorter.
 const EXPIRING_S: i64 = 14 * 86_400;
@@ -104,46 +104,34 @@ pub(crate) struct Finding {
     pub(crate) problem: Option<String>,
 }
 
-impl Node {
-    /// Parses the certificates outside the state's lock.
-    pub(crate) fn certificate_findings(&self) -> Vec<Finding> {
-        let routes = self.cluster.known().look(tls_routes);
-        routes
-            .into_iter()
-            .map(|(route, error)| find(&route, error, now_s()))
-            .collect()
-    }
+/// Parses the certificates outside the state's lock.
+pub(crate) fn findings(cluster: &Cluster) -> Vec<Finding> {
+    let routes = cluster.known().look(tls_routes).into_iter();
+    Vec::from_iter(routes.map(|(route, error)| find(&route, error, now_s())))
+}
 
-    /// Adds an event whenever a route's certificate gets a new problem. Never returns.
-    pub async fn watch_certificates(&self) {
-        let (mut reported, mut seen) = (BTreeMap::new(), (0, Vec::new(), Instant::now()));
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            let (revision, is_due) = (
-                self.cluster.known().look(|state| state.revision),
-                seen.2.elapsed() > RECHECK_INTERVAL,
-            );
-            if !self.cluster.is_steward()
-                || !is_due && std::mem::replace(&mut seen.0, revision) == revision
-            {
-                continue;
-            }
-            let routes = self.cluster.known().look(tls_routes);
-            if !is_due && routes == seen.1 {
-                continue;
-            }
-            seen = (revision, routes, Instant::now());
-            let findings = self.certificate_findings().into_iter();
-            let problems =
-                BTreeMap::from_iter(findings.filter_map(|it| Some((it.route, it.problem?))));
-            for (route, problem) in problems
-                .iter()
-                .filter(|it| reported.get(it.0) != Some(it.1))
-            {
-                self.cluster.warn(route, problem.clone()).await;
-            }
-            reported = problems;
+/// Adds an event whenever a route's certificate gets a new problem. Never returns.
+pub async fn watch(cluster: Cluster) {
+    let mut trigger = Trigger::new(&cluster, "certificates", CHECK_INTERVAL);
+    let (mut reported, mut seen, mut seen_at) = (BTreeMap::new(), Vec::new(), Instant::now());
+    loop {
+        trigger.next().await;
+        trigger.idle_if(true);
+        let routes = cluster.known().look(tls_routes);
+        if !cluster.is_steward() || routes == seen && seen_at.elapsed() < RECHECK_INTERVAL {
+            continue;
         }
+        (seen, seen_at) = (routes, Instant::now());
+        let problems = findings(&cluster)
+            .into_iter()
+            .filter_map(|it| Some((it.route, it.problem?)));
+        let problems = BTreeMap::from_iter(problems);
+        for (route, problem) in &problems {
+            if reported.get(route) != Some(problem) {
+                cluster.warn(route, problem.clone()).await;
+            }
+        }
+        reported = problems;
     }
 }
 

@@ -16,7 +16,7 @@ use blixard_api::operations::{GitSource, GitStatus, GitSync};
 use blixard_manifest::{Apply, Manifest, Root};
 
 use crate::Node;
-use orchestrator_state::{AutomationChange, Change, Kind, OwnerChange, State};
+use orchestrator_state::{AutomationChange, Kind, OwnerChange, State};
 
 const DRIFT_LINES_MAX: usize = 50;
 const ERRORS_MAX: usize = 3;
@@ -174,10 +174,7 @@ async fn hand_over(
                 )
                 .await?;
             node.cluster
-                .commit(
-                    None,
-                    Change::Automation(AutomationChange::Trigger(Kind::Gitops, other.name)),
-                )
+                .commit(None, AutomationChange::Trigger(Kind::Gitops, other.name))
                 .await?;
         }
     }

@@ -15,6 +15,7 @@ use blixard_api::resources::Snapshot;
 use blixard_api::volume::SnapshotAction;
 use futures_util::{StreamExt as _, stream};
 use orchestrator_cluster::raft::{AskError, Cluster};
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_node::operations::Operations;
 use orchestrator_node::snapshots::backup_names;
 use orchestrator_node::storage::Storage;
@@ -70,10 +71,17 @@ pub struct Backups<B, D> {
 
 impl<B: Backend, D: Storage> Backups<B, D> {
     /// Never returns.
-    pub async fn run(&self) {
+    pub async fn run(self) {
+        let mut trigger = Trigger::slow(&self.cluster, "backups", POLL_INTERVAL);
         loop {
-            sleep(POLL_INTERVAL).await;
-            if let Err(error) = Box::pin(self.reconcile()).await {
+            trigger.next().await;
+            let is_empty = self
+                .cluster
+                .known()
+                .look(|it| it.automation.backups.is_empty());
+            if !trigger.idle_if(is_empty || !self.cluster.is_steward())
+                && let Err(error) = Box::pin(self.reconcile()).await
+            {
                 tracing::warn!(
                     error = error.message,
                     "a backup run was interrupted; the steward continues it"
@@ -85,10 +93,7 @@ impl<B: Backend, D: Storage> Backups<B, D> {
     /// Performs or continues the run that is due, if any. Runs that were missed are made up once.
     async fn reconcile(&self) -> Result<()> {
         let due = |state: &_| plan::due(state, now_ms()).cloned();
-        if !self.cluster.is_steward()
-            || self.cluster.known().look(due).is_none()
-            || self.backend.is_fenced().await
-        {
+        if self.cluster.known().look(due).is_none() || self.backend.is_fenced().await {
             return Ok(());
         }
         let Some(status) = self.cluster.current().await?.look(due) else {

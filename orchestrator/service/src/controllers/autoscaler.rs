@@ -8,11 +8,14 @@ use std::time::Duration;
 use blixard_api::deployment::DeploymentSpec;
 use blixard_api::model::Name;
 use futures_util::future::join_all;
-use orchestrator_state::{Change, DeploymentChange, State};
+use orchestrator_cluster::raft::Cluster;
+use orchestrator_cluster::trigger::Trigger;
+use orchestrator_state::{DeploymentChange, State};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-use crate::Node;
+use crate::peer::{Peer, ask_all};
+use crate::{Node, Traffic};
 use policy::{History, Load};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -27,16 +30,29 @@ pub struct NodeLoad {
     cpu: BTreeMap<Name, (u64, Duration)>,
 }
 
-impl Node {
+pub trait Meter {
+    /// This node's load since the last call.
+    fn local_load(&self) -> impl Future<Output = NodeLoad>;
+}
+
+pub struct Autoscaler<M> {
+    pub cluster: Cluster,
+    pub traffic: Traffic,
+    pub meter: M,
+}
+
+impl<M: Meter> Autoscaler<M> {
     /// Never returns.
-    pub async fn run_autoscaler(&self) {
+    pub async fn run(self) {
         tokio::join!(Box::pin(self.scale()), Box::pin(self.delay_shutdowns()));
     }
 
     /// Keeps retired replicas running while this node has traffic in flight to them.
     async fn delay_shutdowns(&self) {
+        let mut trigger = Trigger::new(&self.cluster, "replica drains", DRAIN_INTERVAL);
         loop {
-            sleep(DRAIN_INTERVAL).await;
+            trigger.next().await;
+            trigger.idle_if(self.cluster.known().look(|it| it.deployments.is_empty()));
             let (busy, now_ms) = (
                 self.traffic.busy_vms(),
                 orchestrator_runtime::clock::now_ms(),
@@ -59,8 +75,9 @@ impl Node {
     async fn scale(&self) {
         let (started, mut histories) = (Instant::now(), BTreeMap::<Name, History>::new());
         let mut last = (started, BTreeMap::new());
+        let mut trigger = Trigger::new(&self.cluster, "autoscaler", INTERVAL);
         loop {
-            sleep(INTERVAL).await;
+            trigger.next().await;
             let specs = self.cluster.known().look(|state| {
                 let live = state
                     .deployments
@@ -73,7 +90,7 @@ impl Node {
             });
             let is_due = !specs.is_empty() && self.cluster.is_steward();
             histories.retain(|name, _| is_due && specs.iter().any(|it| it.name == *name));
-            if !is_due {
+            if trigger.idle_if(!is_due) {
                 continue;
             }
             let ((total, is_complete), now) = (self.cluster_load().await, Instant::now());
@@ -93,25 +110,18 @@ impl Node {
             last = (now, total.cpu);
             for (name, replicas) in scalings {
                 // After a failure, the next sample decides again.
-                self.cluster
-                    .submit(
-                        None,
-                        Change::Deployment(DeploymentChange::Scale(name, replicas)),
-                    )
-                    .await
-                    .ok();
+                let scale = DeploymentChange::Scale(name, replicas);
+                self.cluster.submit(None, scale).await.ok();
             }
         }
     }
 
     /// Also returns whether every node has responded.
     async fn cluster_load(&self) -> (NodeLoad, bool) {
-        let expected = self.peers().len();
-        let (mut total, others) = tokio::join!(
-            self.local_load(),
-            self.ask_peers::<NodeLoad>("/cluster/load", &serde_json::Value::Null)
-        );
-        let is_complete = others.len() >= expected;
+        let peers = Peer::all(&self.cluster);
+        let others = ask_all::<NodeLoad>(&peers, "/cluster/load", &serde_json::Value::Null);
+        let (mut total, others) = tokio::join!(self.meter.local_load(), others);
+        let is_complete = others.len() >= peers.len();
         for other in others {
             total.cpu.extend(other.cpu);
             for (service, peak) in other.requests {
@@ -120,8 +130,10 @@ impl Node {
         }
         (total, is_complete)
     }
+}
 
-    pub async fn local_load(&self) -> NodeLoad {
+impl Meter for Node {
+    async fn local_load(&self) -> NodeLoad {
         let replicas = self.cluster.known().look(|state| {
             let ready = state.on(self.cluster.me).filter(|it| it.is_ready());
             Vec::from_iter(ready.filter_map(|vm| {

@@ -2,13 +2,13 @@
 
 use std::io;
 
+use crate::storage::images::qemu_img::command as qemu_img;
 use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::storage::Backing;
 use blixard_api::volume::ExportName;
 use serde_json::{Value, json};
-use tokio::process::Command;
 
-use super::{Location, Volumes, failed};
+use super::{Volumes, failed};
 use crate::ceph::{COMMAND_WAIT_MAX, COPY_WAIT_MAX, Ceph, GIB, Image};
 use crate::storage::{DiskError, Storage as _};
 use orchestrator_runtime::program;
@@ -46,33 +46,34 @@ impl Volumes {
         target: &Backing,
         generation: Generation,
     ) -> Result<(), DiskError> {
-        let copied = match (
-            self.locate(disk).await?,
-            self.locate_in(disk, target).await?,
-        ) {
-            (Location::Rbd(ceph, source), Location::Rbd(_, target)) => {
-                ceph.copy_image(&source, &target).await
-            }
-            (Location::GlideFs, Location::Rbd(ceph, target)) => {
+        let (ceph, name) = (self.ceph().await.map_err(failed(disk))?, self.export(disk));
+        let image = |it: &Backing| {
+            Some(Image {
+                pool: it.clone().rbd_pool()?,
+                name: name.clone(),
+            })
+        };
+        let source = self.backing(disk);
+        let copied = match (image(&source), image(target)) {
+            (Some(from), Some(to)) => ceph.copy_image(&from, &to).await,
+            (None, Some(to)) if source.class.is_glidefs() => {
                 self.open(disk, generation).await?;
-                self.import(&ceph, disk.as_str(), &target).await
+                self.import(&ceph, disk.as_str(), &to).await
             }
-            (Location::Rbd(ceph, source), Location::GlideFs) => {
+            (Some(from), None) if target.class.is_glidefs() => {
                 let size_gb = self.find(disk).await?.unwrap_or_default().size_gb;
-                self.make_export(&DiskSpec {
+                let empty = DiskSpec {
                     name: disk.clone(),
                     size_gb,
                     from: None,
                     limits: None,
-                })
-                .await?;
+                };
+                let made = self.backend_in(disk, target).make(&empty).await;
+                made.map_err(|it| it.of(disk))?;
                 self.glidefs.open(&self.export(disk), generation).await?;
-                convert(
-                    &ceph.blockdev(&source).await.map_err(failed(disk))?,
-                    &self.nbd_blockdev(disk.as_str()),
-                )
-                .await
-                .map_err(failed(disk))?;
+                let from = ceph.blockdev(&from).await.map_err(failed(disk))?;
+                let copied = convert(&from, &self.nbd_blockdev(disk.as_str())).await;
+                copied.map_err(failed(disk))?;
                 return self.glidefs.drain(&self.export(disk)).await.map(drop);
             }
             _ => Err(io::Error::other(
@@ -125,12 +126,6 @@ async fn convert(source: &Value, target: &Value) -> io::Result<()> {
     program::run(qemu_img().args(arguments), "", COPY_WAIT_MAX)
         .await
         .map(drop)
-}
-
-fn qemu_img() -> Command {
-    let mut command = Command::new("qemu-img");
-    command.env_clear().envs(program::harmless_environment());
-    command
 }
 
 /// The format is fixed, so a guest cannot pass its disk off as an image that refers to host files.

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use blixard_api::model::{Name, NodeId};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use orchestrator_cluster::raft::{AskError, Cluster};
+use orchestrator_cluster::trigger::Trigger;
 use orchestrator_node::agent::guard::with_drift;
 use orchestrator_node::agent::plan::LEASE;
 use orchestrator_state::scheduler::reconcile;
@@ -44,6 +45,7 @@ async fn decide(cluster: &Cluster) {
     let mut changes = cluster.known().changes();
     let mut leads_since = None;
     let mut last = None;
+    let mut trigger = Trigger::new(cluster, "scheduler", LOOK_EVERY);
     while cluster.ended().is_none() {
         // Like a new leader, one that regains its quorum gives the other nodes a full lease to report.
         if cluster.cut_off_for() > LEASE {
@@ -75,10 +77,10 @@ async fn decide(cluster: &Cluster) {
         } else {
             leads_since = None;
         }
-        tokio::select! {
-            _ = changes.changed() => {}
-            () = tokio::time::sleep(LOOK_EVERY) => {}
-        }
+        trigger
+            .wait(timeout(LOOK_EVERY, changes.changed()))
+            .await
+            .ok();
     }
 }
 
@@ -104,6 +106,7 @@ fn missing(cluster: &Cluster, last: &mut Option<Name>) -> Vec<Change> {
 
 /// Completes node removals and fills voter vacancies, because the node handling the request may have crashed.
 async fn preside(cluster: &Cluster) {
+    let mut trigger = Trigger::new(cluster, "membership", LOOK_EVERY);
     let mut leads_since = None;
     while cluster.ended().is_none() {
         if cluster.is_leader() {
@@ -125,7 +128,7 @@ async fn preside(cluster: &Cluster) {
         } else {
             leads_since = None;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        trigger.next().await;
     }
 }
 
