@@ -1,7 +1,8 @@
 //! Runs other programs to completion.
 
 use std::ffi::OsString;
-use std::io::{self, Seek as _, Write as _};
+use std::io::{self, Read as _, Seek as _, Write as _};
+use std::process::Stdio;
 use std::time::Duration;
 
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -30,12 +31,12 @@ pub async fn run(command: &mut Command, input: &str, wait_max: Duration) -> io::
     stdin.write_all(input.as_bytes())?;
     stdin.rewind()?;
     let name = command.as_std().get_program().display().to_string();
-    let output = match tokio::time::timeout(
-        wait_max,
-        Box::pin(command.stdin(stdin).kill_on_drop(true).output()),
-    )
-    .await
-    {
+    // Unlike a pipe, a file does not wake this process for each block.
+    let mut stdout = std::fs::File::from(memfd_create("output", MemfdFlags::CLOEXEC)?);
+    command.stdin(stdin).stdout(stdout.try_clone()?);
+    let child = command.stderr(Stdio::piped()).kill_on_drop(true).spawn();
+    let exited = Box::pin(async { child?.wait_with_output().await });
+    let output = match tokio::time::timeout(wait_max, exited).await {
         Ok(output) => output.map_err(|error| {
             io::Error::other(format!(
                 "cannot run `{name}`: {error}; install it on the node"
@@ -49,7 +50,11 @@ pub async fn run(command: &mut Command, input: &str, wait_max: Duration) -> io::
         }
     };
     if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        let mut text = Vec::new();
+        stdout
+            .rewind()
+            .and_then(|()| stdout.read_to_end(&mut text))?;
+        return Ok(String::from_utf8_lossy(&text).into_owned());
     }
     Err(io::Error::other(Exit {
         code: output.status.code(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use blixard_api::client::Stream;
@@ -13,7 +13,7 @@ use blixard_guest::protocol::{
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::io::{AsyncRead, AsyncWriteExt as _, BufReader};
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::session::{Receiver, Sender, Session};
 use orchestrator_runtime::clock::now_ms;
@@ -124,7 +124,7 @@ impl Link {
         };
         outbox.send(hello.clone()).await.ok()?;
         loop {
-            match timeout(GREETING_INTERVAL, guest::read(reader)).await {
+            match tokio::time::timeout_at(next_greeting(), guest::read(reader)).await {
                 Ok(Ok(frame)) if frame == hello => break,
                 Ok(Ok(Frame {
                     message: Message::Started,
@@ -373,6 +373,13 @@ async fn failure_of(command: &str, mut session: Session) -> io::Result<Option<St
         )))
     };
     timeout(AGENT_COMMAND_WAIT_MAX, run).await?
+}
+
+/// The guests without an agent are all greeted at the same time, which costs one wake-up.
+fn next_greeting() -> Instant {
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let passed = (FIRST.elapsed() + GREETING_INTERVAL / 2).as_secs() / GREETING_INTERVAL.as_secs();
+    *FIRST + GREETING_INTERVAL * u32::try_from(passed + 1).expect("within 1,000 years")
 }
 
 pub fn as_root(command: impl IntoIterator<Item = impl Into<String>>) -> Request {

@@ -92,15 +92,16 @@ impl Guard {
             address: glidefs.address.to_string(),
             token: crate::credentials::glidefs(glidefs).token,
         };
-        if self.written.as_ref() != Some(&orders) {
-            if let Err(error) = write_orders(&self.directory, &orders.with(&orders.roster)) {
-                if !std::mem::replace(&mut self.is_failing, true) {
-                    tracing::error!(%error, "cannot write {ORDERS}, so the VMs' lease is not renewed; check the disk of the data directory");
-                }
-                return false;
+        if self.written.as_ref() != Some(&orders)
+            && let Err(error) = write_orders(&self.directory, &orders.with(&orders.roster))
+        {
+            if !std::mem::replace(&mut self.is_failing, true) {
+                tracing::error!(%error, "cannot write {ORDERS}, so the VMs' lease is not renewed; check the disk of the data directory");
             }
-            (self.written, self.is_failing) = (Some(orders), false);
+            return false;
         }
+        // Also if it is equal, because the next comparison is then one of two pointers.
+        (self.written, self.is_failing) = (Some(orders), false);
         self.send(&match grant.lease.by_clock(clock()) {
             Lease::Forever => FOREVER.to_owned(),
             Lease::Until(end) => end.as_millis().to_string(),
