@@ -47,7 +47,7 @@ expect_defaults() {
     expect 'node.terminationGracePeriodSeconds == 1800'
     expect 'node.priorityClassName == "system-node-critical" and controller.priorityClassName == "system-cluster-critical"'
     expect 'object("DaemonSet").spec.updateStrategy == {type: "RollingUpdate"} and object("Deployment").spec.strategy.type == "RollingUpdate"'
-    expect 'node.affinity == {} and controller.affinity == {}'
+    expect 'node.affinity == {} and (controller.affinity | keys) == ["podAntiAffinity"]'
     expect '[object("Service", "ServiceMonitor"), volume("host", "store-ca")] == [null, null, null, null] and (config | contains("ca_bundle") | not)'
     # Kubernetes updates a mounted Secret, but neither a variable nor a mount with a subPath.
     expect 'config | contains("\nservers.api.token_file = \"/run/secrets/glidefs/token\"\n") and (contains("API_TOKEN") | not)'
@@ -77,9 +77,10 @@ expect 'node.tolerations == []'
 
 render --set node.affinity.nodeAffinity.of=node,node.affinity.podAffinity.of=node,controller.affinity.podAntiAffinity.of=controller
 expect 'node.affinity == {nodeAffinity: {of: "node"}, podAffinity: {of: "node"}}'
-expect 'controller.affinity == {nodeAffinity: {of: "node"}, podAntiAffinity: {of: "controller"}}'
+expect 'controller.affinity | .nodeAffinity == {of: "node"} and .podAntiAffinity.of == "controller"'
+expect '[controller.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[].topologyKey] == ["kubernetes.io/hostname"]'
 render --set node.affinity.nodeAffinity.of=node,controller.affinity.nodeAffinity.own=controller
-expect 'controller.affinity == {nodeAffinity: {own: "controller"}}'
+expect 'controller.affinity.nodeAffinity == {own: "controller"}'
 
 render --api-versions snapshot.storage.k8s.io/v1 --set serverResources.limits.cpu=1,node.pluginResources.limits.cpu=2 \
     --set controller.pluginResources.limits.cpu=3,controller.sidecarResources.limits.cpu=4

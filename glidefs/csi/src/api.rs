@@ -21,6 +21,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Every release that has this driver reads format 4. The server's `journal.enabled` decides whether it writes format 5.
 const ROOT_FORMAT: u16 = 5;
+const FORMAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The server of one node.
 #[derive(Clone, Debug)]
@@ -138,7 +139,7 @@ impl Api {
     pub(crate) async fn allow_formats(self) {
         loop {
             self.send(server::allow_formats(ROOT_FORMAT)).await.ok();
-            tokio::time::sleep(Duration::from_secs(60)).await;
+            tokio::time::sleep(FORMAT_INTERVAL).await;
         }
     }
 

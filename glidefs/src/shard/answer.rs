@@ -626,7 +626,8 @@ pub(super) fn server<W: World>(registry: &Registry<W>) -> ServerDocument {
 
 /// Converts GiB to bytes, rounded up to whole pages.
 fn bytes_from_gib(gib: f64) -> Answer<u64> {
-    let bytes = (gib * GIB).ceil();
+    // Parsing the number from JSON can make its last bit too high, which must not add a page.
+    let bytes = (gib.next_down() * GIB).ceil();
     if !(1.0..=VOLUME_BYTES_MAX).contains(&bytes) {
         let text = format!("`size_gb` must be more than 0 and at most 8388608 (8 PiB), not {gib}");
         return Err(RequestError::new(ControlErrorKind::Invalid, text));
@@ -686,6 +687,13 @@ mod tests {
         assert_eq!(bytes_from_gib(1.0), Ok(1 << 30));
         assert_eq!(bytes_from_gib(0.000_001), Ok(4096));
         assert_eq!(bytes_from_gib(500.0), Ok(500 << 30));
+        for bytes in (0..10_000).map(|it| 1_000_001_536 + it * 7 * PAGE) {
+            let text = serde_json::json!(bytes as f64 / GIB).to_string();
+            assert_eq!(
+                bytes_from_gib(serde_json::from_str(&text).unwrap()),
+                Ok(bytes)
+            );
+        }
         for bad in [0.0, -1.0, f64::NAN, f64::INFINITY, 1e30] {
             let error = bytes_from_gib(bad).expect_err("refused");
             assert_eq!(error.kind, ControlErrorKind::Invalid);

@@ -38,10 +38,21 @@ pub(super) async fn list_stored<W: World>(
     let stored = stored.map_err(failed)?.into_iter();
     let stored = stored.map(|found| found.name.to_string()).collect();
     let page = page(here, stored, after);
-    let absent = page.iter().filter(|(_, known)| known.is_none());
-    let names: Vec<String> = absent.map(|(name, _)| name.clone()).collect();
+    // Another node may have grown or purged a volume since this one closed it.
+    let is_current = |it: &ExportDocument| it.role != "closed";
+    let outdated = page
+        .iter()
+        .filter(|(_, known)| !known.as_ref().is_some_and(is_current));
+    let names: Vec<String> = outdated.map(|(name, _)| name.clone()).collect();
     let mut read = read_all(&bucket, &names).await;
-    let known = |(name, known): (String, Option<_>)| known.or_else(|| read.remove(&name));
+    let known = |(name, here): Row| match (here, read.remove(&name)) {
+        (Some(here), Some(root)) if root.is_deleted() && !here.has_unpublished() => Some(root),
+        (Some(mut here), Some(root)) if root.volume == here.volume => {
+            here.size_bytes = root.size_bytes;
+            Some(here)
+        }
+        (here, root) => here.or(root),
+    };
     Ok(page.into_iter().filter_map(known).collect())
 }
 

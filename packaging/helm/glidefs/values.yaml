@@ -104,6 +104,7 @@ storageClasses:
     parameters: {durability: local}
 
 controller:
+  # A node runs at most one. Set 1 on a cluster with a single node.
   replicas: 2
   # Do not tolerate every taint here, or the replicas stay on a lost node.
   tolerations: []

@@ -71,6 +71,9 @@ check_neighbours() {
         pids+=($!)
     done
     for n in "${pids[@]}"; do wait "$n"; done
+    publish 1 shared "$(jq -c '.mount.flags = ["noexec,ro"]' <<<"$EXT4")"
+    refuses Read-only node 1 'touch /pods/shared/file'
+    at_pod NodeUnpublishVolume 1 shared
     prints 8 node 1 'grep -c "/pods/shared. ext4 ro,nosuid,nodev,noexec" /proc/mounts'
 
     step 'a frozen filesystem that another mount namespace has copied'
@@ -195,7 +198,19 @@ check_resize() {
     node 1 '[ ! -e /run/failed ]'
     at_pod NodeExpandVolume 1 slow
     prints $((128 * MIB)) node 1 'blockdev --getsize64 /pods/slow'
+    json_matches "(.entries[] | .volume | select(.volume_id == \"csi-slow\").capacity_bytes) == \"$((128 * MIB))\"" controller ListVolumes
     leave 1 slow
+    plugin 1 DeleteVolume '{"volume_id": "csi-slow"}'
+    lacks csi-slow controller ListVolumes
+
+    step 'a filesystem that is frozen while it grows can be unstaged'
+    create frozen 64 "$EXT4"
+    use 1 frozen "$EXT4"
+    node 1 'fsfreeze --freeze /pods/frozen'
+    expand frozen 128
+    for _ in 1 2; do refuses 'still growing' at_pod NodeExpandVolume 1 frozen; done
+    eventually leave 1 frozen
+    prints 0 devices 1
 }
 
 check_formatting() {
@@ -341,6 +356,7 @@ check_failover() {
     rm n2/cache.img
     eventually boot 2
     start 2
+    refuses 'could lack flushed writes' snapshot moved incomplete
     stage 2 moved "$EXT4"
     publish 2 moved "$EXT4"
     has_records <(node 2 'cat /pods/moved/before') "$records"

@@ -46,7 +46,13 @@ pub(super) async fn create(api: Api, call: NewVolume, names_repeat: bool) -> Res
         (Some(root), source) if root.parent.as_deref() != source.map(|it| it.0) => {
             return Err(differs(&root));
         }
-        (Some(root), _) if sizes.contains(root.size_bytes) => root.size_bytes,
+        (Some(root), _) if sizes.contains(root.size_bytes) => {
+            // No node has staged it, so its owner is the server of an interrupted call.
+            if root.generation == 0 {
+                attachments::reclaim(&api, &root).await?;
+            }
+            root.size_bytes
+        }
         // An earlier call forked the volume, and was interrupted before it had grown it.
         (Some(root), Some(_)) if sizes.at_least(root.size_bytes).is_ok() => {
             attachments::reclaim(&api, &root).await?;
@@ -157,6 +163,14 @@ pub(super) async fn fork(
     } else {
         api.owner_of(source)?
     };
+    let has_owner = snapshot.is_none() && source.owner_host.is_some();
+    let is_elsewhere = |root: RootDocument| root.owner_host.is_some() && !root.is_owned_here;
+    if has_owner && is_elsewhere(existing(&server, &source.name).await?) {
+        return Err(Status::unavailable(format!(
+            "the cache that has `{}` open is not at {} now, so a copy could lack flushed writes; try again once the volume is staged or detached",
+            source.name, server.node
+        )));
+    }
     let wanted = MakeForkDocument {
         name: name.to_owned(),
         snapshot: snapshot.map(str::to_owned),
@@ -170,7 +184,6 @@ pub(super) async fn fork(
 
 /// Creates or grows an export, and returns its size.
 async fn resize(server: &Api, id: &str, bytes: u64) -> Result<u64> {
-    // Exact, because the size is at most 2^53.
     let size_gb = bytes as f64 / f64::from(1 << 30);
     let size_bytes = server.open(id, |it| it.set_size(size_gb)).await?.size_bytes;
     release_if_unused(server, id).await.map(|()| size_bytes)

@@ -1,7 +1,10 @@
 //! Recognizes, checks, mounts and grows ext4 and XFS.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::time::Duration;
 
 use glidefs_doors::kernel::Monitor;
 use tonic::Status;
@@ -9,6 +12,8 @@ use tonic::Status;
 use super::mounts;
 use crate::Result;
 use crate::request::Filesystem;
+
+const GROW_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// The type of the device's contents, or `None` if `blkid` finds no signature. That does not prove that the device is
 /// empty, because `blkid` gives the same result after a read error.
@@ -84,11 +89,31 @@ pub(super) fn grow(device: &Monitor) -> Result<()> {
     else {
         return Ok(());
     };
-    match mount.filesystem.as_deref().and_then(Filesystem::named) {
-        Some(Filesystem::Ext4) => mounts::run(Command::new("resize2fs").arg(mount.device)),
-        Some(Filesystem::Xfs) => {
-            mounts::run(Command::new("xfs_growfs").arg("-d").arg(mount.target))
-        }
-        None => Ok(()),
+    let (program, arguments) = match mount.filesystem.as_deref().and_then(Filesystem::named) {
+        Some(Filesystem::Ext4) => ("resize2fs", vec![mount.device]),
+        Some(Filesystem::Xfs) => ("xfs_growfs", vec!["-d".into(), mount.target]),
+        None => return Ok(()),
+    };
+    let (device, (sender, outcome)) = (device.path(), mpsc::channel());
+    // The program waits for as long as the filesystem is frozen, and must not keep the calls out that thaw it.
+    if growing().insert(device.clone()) {
+        std::thread::Builder::new().spawn(move || {
+            let outcome = mounts::run(Command::new(program).args(arguments));
+            growing().remove(&device);
+            sender.send(outcome).ok();
+        })?;
+    } else {
+        drop(sender);
     }
+    outcome.recv_timeout(GROW_WAIT_MAX).unwrap_or_else(|_| {
+        Err(Status::unavailable(
+            "the filesystem is still growing; if it is frozen, thaw it with `fsfreeze --unfreeze`",
+        ))
+    })
+}
+
+/// The devices whose filesystem a program is growing.
+fn growing() -> MutexGuard<'static, BTreeSet<PathBuf>> {
+    static GROWING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+    GROWING.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -27,16 +27,17 @@ const MOUNT_OPTIONS: [&str; 12] = [
     "nosymfollow",
 ];
 
+fn flags(form: &Form) -> impl Iterator<Item = &str> {
+    let flags = match form {
+        Form::Mount { flags, .. } => flags.as_slice(),
+        Form::Block => &[],
+    };
+    flags.iter().flat_map(|it| it.split(','))
+}
+
 fn bind_options(form: &Form, is_read_only: bool) -> String {
     let mut options = vec!["bind"];
-    if let Form::Mount { flags, .. } = form {
-        options.extend(
-            flags
-                .iter()
-                .flat_map(|it| it.split(','))
-                .filter(|it| MOUNT_OPTIONS.contains(it)),
-        );
-    }
+    options.extend(flags(form).filter(|it| MOUNT_OPTIONS.contains(it)));
     options.extend(is_read_only.then_some("ro"));
     options.join(",")
 }
@@ -66,7 +67,8 @@ pub(super) fn publish(
             "a writable block volume cannot be published read-only; use the access mode ReadOnlyMany (in Nomad, multi-node-reader-only)",
         ));
     }
-    let is_read_only = is_read_only || source.is_read_only;
+    let is_read_only =
+        is_read_only || source.is_read_only || flags(&wanted.form).any(|it| it == "ro");
     let options = bind_options(&wanted.form, is_read_only);
     match mounts::at(target)? {
         Some(mount) if mount.device == source.device && mount.is_read_only == is_read_only => {}

@@ -4,10 +4,15 @@
 {{- if and (not $affinity.nodeAffinity) ((.Values.node).affinity).nodeAffinity }}
 {{- $_ := set $affinity "nodeAffinity" .Values.node.affinity.nodeAffinity }}
 {{- end }}
+{{- /* A sidecar's lease names its host, so two replicas on one node would both lead. */}}
+{{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "glidefs" "app.kubernetes.io/component" "controller")) }}
+{{- $anti := $affinity.podAntiAffinity | default dict }}
+{{- $_ := set $anti "requiredDuringSchedulingIgnoredDuringExecution" (append ($anti.requiredDuringSchedulingIgnoredDuringExecution | default list) $apart) }}
+{{- $_ := set $affinity "podAntiAffinity" $anti }}
 {{- /* If Kubernetes filled in these defaults, Helm could not remove them for a later change to Recreate. */}}
 {{- $strategy := $controller.updateStrategy | default (dict "type" "RollingUpdate") | deepCopy }}
 {{- if and (ne (toString $strategy.type) "Recreate") (not $strategy.rollingUpdate) }}
-{{- $_ := set $strategy "rollingUpdate" (dict "maxSurge" "25%" "maxUnavailable" "25%") }}
+{{- $_ := set $strategy "rollingUpdate" (dict "maxSurge" 0 "maxUnavailable" 1) }}
 {{- end -}}
 apiVersion: apps/v1
 kind: Deployment
@@ -25,12 +30,6 @@ spec:
       priorityClassName: {{ dig "priorityClassName" "system-cluster-critical" $controller | quote }}
       tolerations: {{ concat ($controller.tolerations | default list) (.Values.tolerations | default list) | default list | toJson }}
       affinity: {{ toJson $affinity }}
-      # A replica on another node can fence this one.
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app.kubernetes.io/name: glidefs, app.kubernetes.io/component: controller}}
       securityContext: {runAsUser: 65534, runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: plugin
