@@ -80,7 +80,7 @@ impl Spares {
         let mut taken = None;
         self.0.send_modify(|pool| taken = pool.take(source));
         METRICS
-            .spares
+            .sandbox_spare_requests
             .get_or_create(&[("result", if taken.is_some() { "hit" } else { "miss" })])
             .inc();
         let Some(mut spare) = taken else {

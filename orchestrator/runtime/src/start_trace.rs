@@ -93,7 +93,7 @@ impl Trace {
         self.phases[Phase::Paging as usize] += paged;
         for (phase, time) in PHASES.into_iter().zip(self.phases) {
             METRICS
-                .start_phases
+                .start_phase_seconds
                 .get_or_create(&[("kind", kind), ("phase", phase)])
                 .observe(time.as_secs_f64());
         }

@@ -198,7 +198,7 @@ impl Connection {
             },
         );
         orchestrator_runtime::metrics::METRICS
-            .ingress
+            .ingress_request_seconds
             .get_or_create(&[("code", response.status().as_u16())])
             .observe(started.elapsed().as_secs_f64());
         let (node, code) = (&self.ingress.node, response.status().as_u16());

@@ -201,7 +201,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let paused_ms = u64::try_from(paused.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(machine = %name, paused_ms, storage_ms, "migrated");
         METRICS
-            .migration_downtime
+            .migration_downtime_seconds
             .observe(paused.elapsed().as_secs_f64());
         let arrived = Moving::Arrived { paused_ms };
         if let Err(error) = self.tell_moving(vm, moves, arrived).await {

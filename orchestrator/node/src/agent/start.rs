@@ -57,7 +57,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             (None, Started::Booted) if vm.last_node.is_some() => "wake",
             (None, Started::Booted) => "first",
         };
-        let starts = &orchestrator_runtime::metrics::METRICS.starts;
+        let starts = &orchestrator_runtime::metrics::METRICS.vm_start_seconds;
         starts
             .get_or_create(&[("kind", kind)])
             .observe(began.elapsed().as_secs_f64());

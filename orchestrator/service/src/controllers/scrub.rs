@@ -43,7 +43,9 @@ pub async fn run(cluster: Cluster, glidefs: GlideFs) {
         METRICS
             .scrub_damaged
             .set(damaged.len().try_into().unwrap_or(i64::MAX));
-        METRICS.scrub_finished_s.set(finished_s.cast_signed());
+        METRICS
+            .scrub_finished_timestamp_seconds
+            .set(finished_s.cast_signed());
         if cluster.is_steward() {
             let found = damaged.iter().filter(|(name, _)| !reported.contains(*name));
             let events = cluster.known().look(|state| {
