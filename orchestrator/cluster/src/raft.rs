@@ -543,12 +543,12 @@ impl Cluster {
     }
 
     pub fn is_leader(&self) -> bool {
-        self.raft.metrics().borrow().current_leader == Some(self.me)
+        self.server_metrics().borrow().current_leader == Some(self.me)
     }
 
     /// See [`State::steward`]. As with leaders, two nodes may briefly both believe it.
     pub fn is_steward(&self) -> bool {
-        let leader = self.raft.metrics().borrow().current_leader;
+        let leader = self.server_metrics().borrow().current_leader;
         leader.is_some_and(|it| self.known().look(|state| state.steward(it)) == self.me)
     }
 

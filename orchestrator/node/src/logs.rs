@@ -27,6 +27,7 @@ use orchestrator_vmm::drivers::Drivers;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
+use tokio::time::timeout;
 
 use journal::{Console, Journals};
 pub use records::{Selection, Subject};
@@ -35,6 +36,8 @@ pub use records::{Selection, Subject};
 pub const RETENTION_MS: u64 = 24 * 3_600_000;
 /// Also the resolution of the timestamps.
 const COLLECT_INTERVAL: Duration = Duration::from_millis(500);
+/// A watch does not follow a directory that is replaced, so it is renewed after this long without an event.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
 const EVENT_BYTES_MAX: usize = 256 << 10;
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -57,14 +60,16 @@ impl Logs {
                 let has_copied = self.collect(cluster, drivers).await;
                 trigger.next().await;
                 // A pass that copied something may have left more.
-                if let Some(writes) = writes.as_mut().filter(|_| !has_copied) {
+                if let Some(inotify) = writes.as_mut().filter(|_| !has_copied) {
                     let event = async {
                         tokio::select! {
                             _ = changes.changed() => {}
-                            _ = writes.read(&mut events) => {}
+                            _ = inotify.read(&mut events) => {}
                         }
                     };
-                    trigger.wait(event).await;
+                    if trigger.wait(timeout(SILENCE_MAX, event)).await.is_err() {
+                        writes = watch(&drivers.logs);
+                    }
                 }
             }
         };

@@ -250,6 +250,16 @@ check_logs() {
     blixard vm create noisy --image base --memory 128
     eventually say noisy fresh
     lacks order blixard vm logs noisy
+
+    step 'output is still collected after its directory is replaced'
+    local consoles
+    consoles=$(field noisy node)/logs
+    mv "$consoles" replaced
+    mkdir --mode "$(stat -c %a replaced)" "$consoles"
+    mv replaced/* "$consoles"
+    sleep 2
+    eventually say noisy 'in the new directory'
+    eventually grep -q 'in the new directory' otlp.jsonl
 }
 
 start_receiver() {

@@ -1,5 +1,5 @@
-//! The root: a volume's only mutable object, changed only by compare-and-swap. Pure: bytes to [`Root`] and back. See
-//! `docs/format/root.md`.
+//! The root: the mutable object that names a volume's state, changed only by compare-and-swap. Pure: bytes to [`Root`]
+//! and back. See `docs/format/root.md`.
 //!
 //! Adding a field requires a new format, so the root has fields for all of snapshots, forks, suspend images and boot
 //! objects. A group member's root points to the group (`group.rs`), which supersedes it. Such a root has its own format

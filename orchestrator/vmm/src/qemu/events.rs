@@ -49,14 +49,17 @@ impl Events {
     pub(crate) async fn changed(&self) {
         std::future::poll_fn(|context| {
             let mut outcome = Poll::Pending;
-            for listener in self.listeners().values() {
-                if listener.stream.poll_read_ready(context).is_ready() {
+            self.listeners().retain(|_, Listener { stream, .. }| {
+                if stream.poll_read_ready(context).is_ready() {
                     // This clears the readiness, and leaves the data for `read`.
                     let clear = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
-                    listener.stream.try_io(Interest::READABLE, clear).ok();
+                    stream.try_io(Interest::READABLE, clear).ok();
                     outcome = Poll::Ready(());
+                    // A closed socket stays ready.
+                    return stream.poll_read_ready(context).is_pending();
                 }
-            }
+                true
+            });
             outcome
         })
         .await;
@@ -175,8 +178,7 @@ mod tests {
         has_changed().await;
         assert!(!has_changed().await);
         qemu.shutdown(std::net::Shutdown::Both).unwrap();
-        assert!(has_changed().await);
+        assert_eq!([has_changed().await, has_changed().await], [true, false]);
         assert!(is_queried().await);
-        assert!(!has_changed().await);
     }
 }
