@@ -29,7 +29,7 @@ hypervisors() { pgrep -r R,S,D qemu-system | sort; }
 # sum_of PATTERN FILE PROGRAM: runs awk on that file of each of node 1's processes whose command line matches.
 sum_of() {
     local pid
-    for pid in $(grep -Fxf <(ip netns pids n1) <(pgrep -f "$1")); do compgen -G "/proc/$pid/$2"; done |
+    pgrep -f "$1" | grep -Fxf <(ip netns pids n1) | while read -r pid; do compgen -G "/proc/$pid/$2" || true; done |
         { xargs -r cat 2>/dev/null || true; } | awk "$3"' END { print sum + 0 }'
 }
 # shellcheck disable=SC2016 # These are fields of awk.
