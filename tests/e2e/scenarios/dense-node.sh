@@ -41,6 +41,8 @@ wake_ups() { sum_of 'blixardd --(data|guard)' 'task/*/status' '$1 == "voluntary_
 report_idle() {
     local program seconds=20
     local -A before
+    # These guests have no agent. A fork is finished when the daemon gives up on renaming it, which takes two Raft writes.
+    eventually prints $(($1 - 1)) grep -c 'still has the host name' n1/blixardd.log
     sleep 10
     for program in blixardd glidefs qemu; do before[$program]=$(cpu_ticks $program); done
     woken=$(wake_ups)
