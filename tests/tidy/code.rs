@@ -72,6 +72,7 @@ const FORBIDDEN: [Rule; 14] = [
             "world/src/linux/store/rados/binding.rs",
             "doors/src/kernel/multicast.rs",
             "doors/src/image/confine.rs",
+            "orchestrator/cluster/src/heap.rs",
             "orchestrator/vmm/src/qemu/jail.rs",
             "orchestrator/vmm/src/qemu/launcher.rs",
             "doors/src/ublk/driver.rs",

@@ -8,6 +8,7 @@
 )]
 
 pub mod encoding;
+mod heap;
 pub mod identity;
 pub mod invitation;
 pub mod keyring;

@@ -64,7 +64,7 @@ const FORMER_LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long to wait for this node to catch up with the leader.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Encoding a state with this many VMs delays writes by about 100 ms.
+/// A smaller state is encoded in place, which delays writes only briefly.
 const SCANNED_VMS_MAX: usize = 10_000;
 
 /// This node's handle to the Raft cluster.
@@ -502,8 +502,7 @@ impl Cluster {
             return Ok(replica.scan(encode).await);
         }
         let [.., applied] = self.position();
-        let encoded =
-            log::blocking(|| state_machine::replay(&self.log, applied).map(|it| encode(&it.state)));
+        let encoded = state_machine::with_copy(&self.log, applied, |it| Ok(encode(&it.state)));
         encoded.map_err(|error| AskError::unavailable(&error))
     }
 

@@ -231,21 +231,33 @@ pub(super) struct SnapshotWriter {
 
 impl RaftSnapshotBuilder<Types> for SnapshotWriter {
     async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
-        let build = || {
-            let mut stand = replay(&self.log, self.meta.last_log_id.map_or(0, |it| it.index))?;
+        let last = self.meta.last_log_id.map_or(0, |it| it.index);
+        let built = with_copy(&self.log, last, |mut stand| {
             // A newer snapshot may have arrived from the leader meanwhile.
             if stand.meta.last_log_id < self.meta.last_log_id {
                 stand.meta = self.meta.clone();
             }
             let bytes = encoding::encode(&stand, &stand.state).map_err(|it| AnyError::new(&it))?;
-            Ok::<_, AnyError>((stand.meta, bytes))
-        };
-        let (meta, bytes) =
-            blocking(build).map_err(|it| StorageIOError::write_snapshot(None, it))?;
+            Ok((stand.meta, bytes))
+        });
+        let (meta, bytes) = built.map_err(|it| StorageIOError::write_snapshot(None, it))?;
         keep(&self.log, &meta, bytes.clone()).await?;
         let snapshot = Box::new(bytes);
         Ok(Snapshot { meta, snapshot })
     }
+}
+
+/// Passes the result of [`replay`] to `work`, and then returns its memory to the kernel.
+pub(super) fn with_copy<T>(
+    log: &Log,
+    last: u64,
+    work: impl FnOnce(Stand) -> Result<T, AnyError>,
+) -> Result<T, AnyError> {
+    blocking(|| {
+        let outcome = replay(log, last).and_then(work);
+        crate::heap::trim();
+        outcome
+    })
 }
 
 /// The stored snapshot, with the entries up to the index `last` added to its state.
