@@ -67,7 +67,7 @@ async def snapshot():
 
 async def backup():
     """A backup is named after its revision, so it started just after the last write that it includes."""
-    peer, writes, written, seen = await connect(), [], [backup_bytes()], backups()
+    peer, writes, seen = await connect(), [], backups()
 
     async def write():
         for _ in range(20_000):
@@ -79,11 +79,8 @@ async def backup():
         if new := await asyncio.to_thread(backups) - seen:
             ended = time.monotonic()
             seen |= new
-            written.append(await asyncio.to_thread(backup_bytes))
             if included := [it for it in writes if it["revision"] <= max(new)]:
-                print(
-                    f"backup of {(written[-1] - written[-2]) / 1e6:.1f} MB in at most {ended - included[-1]['at']:.1f} s"
-                )
+                print(f"backup in at most {ended - included[-1]['at']:.1f} s")
                 await asyncio.sleep(1)
                 return report_stall(writes[len(included) - 1 :])
     await writer
@@ -213,18 +210,6 @@ def backups():
     volume = re.search(r'"(cluster\.\w+)"', glidefs("/api/exports"))
     listing = glidefs(f"/api/exports/{volume[1]}/snapshots") if volume else ""
     return {int(it) for it in re.findall(r'"r(\d{20})"', listing)}
-
-
-def backup_bytes():
-    return sum(
-        map(
-            float,
-            re.findall(
-                r'export_written_bytes_total\{export="cluster\.\S+ (\S+)',
-                glidefs("/metrics"),
-            ),
-        )
-    )
 
 
 KERNEL = str(Path("kernel").absolute())
