@@ -450,13 +450,14 @@ impl Monitor {
     }
 
     /// Only a new connection wakes the requests that wait for one. They fail once it dies, because they may no longer wait.
+    /// Those that were sent on it need a request timeout: without one, the kernel resends them only after another reconnect.
     fn fail_requests(&self) -> io::Result<()> {
         let (stream, _peer) = UnixStream::pair()?;
         self.kernel.reconnect(
             self.address(),
             Timeouts {
                 dead_seconds: 0,
-                ..self.timeouts
+                request_seconds: 1,
             },
             &stream,
         )?;

@@ -326,7 +326,11 @@ check_failover() {
     leave 1 moved
     ip link set tap2 master lan
     signal 2 KILL server
+    # This read waits for a connection, unlike the writer's requests, which are in flight.
+    # shellcheck disable=SC2016 # The node expands this.
+    node 2 'sleep 1; dd if=$(grep " /pods/moved " /proc/mounts | cut -d" " -f1) of=/dev/null bs=4096 count=1 iflag=direct >/run/reader 2>&1 &'
     start_server 2
+    eventually node 2 'grep "Input/output error" /run/reader'
     eventually prints ERROR writer 2
     json_matches '.condition.message | contains("fenced")' at_pod NodeGetVolumeStats 2 moved
     refuses 'stop the workloads' stage 2 moved "$EXT4"
