@@ -162,6 +162,30 @@ fn a_new_cluster_goes_on_with_the_disks_of_a_lost_one() -> Result<()> {
     cluster.run(0)?;
     let known = cluster.ask(0, &["vm", "list"])?;
     ensure!(known == serde_json::json!([]), "{known}");
+    // The store belongs to the lost cluster until the operator removes its mark.
+    let Err(refusal) = create(&cluster, &image, &[]) else {
+        anyhow::bail!("the new cluster took a disk of another one");
+    };
+    let refusal = format!("{refusal:#}");
+    let Some((id, _)) = refusal
+        .split_once("this store has the disks of cluster ")
+        .and_then(|it| it.1.split_once(';'))
+    else {
+        anyhow::bail!("{refusal}");
+    };
+    let mark = format!("cluster.{id}.owner");
+    cluster.glidefs(
+        0,
+        &[
+            "export",
+            "promote",
+            &mark,
+            "--force",
+            "--expected-epoch",
+            "1",
+        ],
+    )?;
+    cluster.glidefs(0, &["export", "delete", &mark, "--purge"])?;
     create(&cluster, &image, &[])?;
     cluster.wait_for_shell(0, "web", 1)?;
     ensure!(cluster.say(0, "web", SUM)? == sum, "its disk is another");
