@@ -27,8 +27,9 @@ mod shared_cache;
 mod sleeping_space;
 #[path = "shard/small_damage.rs"]
 mod small_damage;
-#[path = "shard/year.rs"]
+#[path = "shard/snapshot_repack.rs"]
 mod snapshot_repack;
+#[path = "shard/year.rs"]
 mod year;
 
 use std::cell::{Cell, RefCell};

@@ -30,7 +30,10 @@ impl States {
             for (at, written) in (0..).zip(content.iter_mut()) {
                 if day == 1 || node.sim.chance(|it| it.below(8)) == 0 {
                     let data = vec![day; usize::try_from(BLOCK).unwrap()];
-                    device.write(at * BLOCK, data.into(), Fua::No).await.unwrap();
+                    device
+                        .write(at * BLOCK, data.into(), Fua::No)
+                        .await
+                        .unwrap();
                     *written = day;
                 }
             }
@@ -57,8 +60,14 @@ impl States {
         for (name, content) in &self.0 {
             reads(&node.connect(name).await.unwrap(), content).await;
         }
-        node.shard.shutdown(Drain::Everything).await;
+        stop(&node).await;
     }
+}
+
+/// As the daemon does. Closing releases the readers' pins.
+async fn stop(node: &Node) {
+    node.shard.shutdown(Drain::Everything).await;
+    node.shard.close().await;
 }
 
 async fn reads(device: &Device, content: &Content) {
@@ -123,7 +132,7 @@ fn a_fork_or_reader_that_begins_at_any_step_outlasts_its_snapshot() {
                     collect(&node, "db").await;
                 }
             });
-            let (reader, ()) = futures_util::future::join(meanwhile, runs).await;
+            let (reader, ()) = join(meanwhile, runs).await;
             states.run(&node, "db", 13..=20).await;
             collect(&node, "db").await;
             reads(&reader, &read).await;
@@ -147,7 +156,7 @@ fn a_repacked_snapshot_is_restored_and_repacked_again() {
             node.restore("db", wanted).await.unwrap();
             states.copy("db@HEAD", "db@before");
             states.copy("db@day-10", "db@HEAD");
-            node.shard.shutdown(Drain::Everything).await;
+            stop(&node).await;
             let node = small_node(&sim, "b").await;
             for (days, reader) in [(13..=14, "c"), (15..=24, "d")] {
                 states.run(&node, "db", days).await;
@@ -162,12 +171,12 @@ fn a_repacked_snapshot_is_restored_and_repacked_again() {
 
 /// `restored` is a fork of the purged `db`, and has run for eight days since.
 async fn restored_into_a_fork(sim: &Sim) -> (Node, States) {
-        let (node, mut states) = (small_node(sim, "a").await, States::default());
-        states.run(&node, "db", 1..=12).await;
-        fork_snapshot(&node, &mut states, "day-12", "restored").await;
-        purge(&node, "db", None).await.unwrap();
-        states.0.retain(|name, _| !name.starts_with("db@"));
-        states.run(&node, "restored", 13..=20).await;
+    let (node, mut states) = (small_node(sim, "a").await, States::default());
+    states.run(&node, "db", 1..=12).await;
+    fork_snapshot(&node, &mut states, "day-12", "restored").await;
+    purge(&node, "db", None).await.unwrap();
+    states.0.retain(|name, _| !name.starts_with("db@"));
+    states.run(&node, "restored", 13..=20).await;
     (node, states)
 }
 
@@ -192,7 +201,7 @@ fn a_parent_that_a_reader_has_kept_is_released_after_a_restart() {
         collect(&node, "restored").await;
         reads(&reader, &states.0["restored@day-17"]).await;
         drop(reader);
-        node.shard.shutdown(Drain::Everything).await;
+        stop(&node).await;
         let has_parent = || sim.keys().iter().any(|it| it.starts_with("nbd/db/seg/"));
         assert!(has_parent());
         collect(&small_node(&sim, "b").await, "restored").await;
