@@ -587,6 +587,20 @@ fn modules_are_named_by_their_files() {
     }
 }
 
+/// A module that is added between a `#[path]` and its `mod` loads that file again. Its own tests then never run.
+#[test]
+fn a_path_attribute_names_the_file_of_its_module() {
+    for (path, text) in sources() {
+        for rest in text.split("\n#[path = \"").skip(1) {
+            let (file, rest) = rest.split_once('"').expect("a string");
+            let code = code_of(rest);
+            let module = words(&code).skip_while(|it| *it != "mod").nth(1);
+            let stem = Path::new(file).file_stem().and_then(|it| it.to_str());
+            assert_eq!(module, stem, "{path}");
+        }
+    }
+}
+
 #[test]
 fn files_hold_one_idea() {
     for (path, text) in sources() {
