@@ -16,7 +16,7 @@ use crate::format::root::{Snapshot, TailSegment};
 use crate::store::bucket::load_map;
 use crate::store::reader::Reader;
 
-/// A segment stays in place if its oldest snapshot reads more of it. This bounds its amplification at 1.25.
+/// A segment stays in place if its oldest snapshot reads more of it.
 const READ_PERCENT_MAX: u64 = 80;
 /// Snapshots whose ledgers are in memory at a time.
 pub(super) const LEDGERS_MAX: usize = 4;
@@ -50,27 +50,36 @@ pub(super) async fn among<W: World>(
         .map(|it| (it.content.cut_seq, it))
         .collect();
     // A segment only loses pages, so its oldest snapshot reads the most of it.
-    let mut held = BTreeMap::<u64, BTreeSet<ObjectId>>::new();
+    let mut held = BTreeMap::<u64, BTreeMap<ObjectId, u64>>::new();
     for segment in segments {
         if let Some((cut, _)) = by_cut.range(segment.birth..).next() {
-            held.entry(*cut).or_default().insert(segment.id);
+            held.entry(*cut)
+                .or_default()
+                .insert(segment.id, segment.live);
         }
     }
-    let checks = held.into_iter().map(|(cut, mut ids)| {
+    let checks = held.into_iter().map(|(cut, mut live)| {
         let snapshot = by_cut[&cut];
         async move {
             for entry in Box::pin(ledger_of(reader, snapshot)).await? {
-                if entry.live * 100 <= entry.whole * READ_PERCENT_MAX {
-                    ids.remove(&entry.id);
+                let now = live.get(&entry.id);
+                if now.is_some_and(|now| is_worth_copying(entry.whole, entry.live, *now)) {
+                    live.remove(&entry.id);
                 }
             }
-            Ok(ids)
+            Ok(BTreeSet::from_iter(live.into_keys()))
         }
     });
     futures_util::stream::iter(checks)
         .buffered(LEDGERS_MAX)
         .try_concat()
         .await
+}
+
+/// Takes the pages of a segment, and those that its oldest snapshot and the current data read. Pages that were overwritten
+/// since that snapshot count twice: the faster a segment empties by itself, the less a second copy gains.
+fn is_worth_copying(whole: u64, oldest: u64, now: u64) -> bool {
+    (oldest + oldest.saturating_sub(now)) * 100 <= whole * READ_PERCENT_MAX
 }
 
 /// Lacks the segments of the snapshot's tail. Empty if the ledger is damaged, which must not stop maintenance.
@@ -109,6 +118,14 @@ pub(super) async fn objects_of<W: World>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_segment_that_empties_quickly_is_copied_later() {
+        assert!(is_worth_copying(100, 80, 80));
+        assert!(!is_worth_copying(100, 81, 81));
+        assert!(!is_worth_copying(100, 80, 44));
+        assert!(is_worth_copying(100, 55, 30));
+    }
 
     #[test]
     fn short_lived_forks_do_not_prevent_repacking_for_ever() {
