@@ -35,11 +35,13 @@ setup() {
     blixard cluster settings --memory-overcommit 300 --vcpus-per-cpu 50 >/dev/null
     step 'the image'
     blixard image import debian "oci-archive:$BIN/../sandbox-image/debian.tar"
-    step 'the default template, which needs no download'
+    step 'the default template, which downloads no package'
     requests=$(<mirror.log)
     variables=$(blixard sandbox env)
     eval "$variables"
-    prints "$requests" cat mirror.log
+    # The build only asks whether the mirror has Debian's security archive, which this one lacks.
+    grep -q 'GET /debian-security/dists/.*/InRelease' mirror.log
+    prints "$requests" grep -vE 'GET /debian(-security)?/dists/[^/]+/(In)?Release |code 404' mirror.log
 }
 
 check_commands() { sdk run commands; }
