@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # tools|notebook: a step of a built-in template's build. It runs as root in a Debian or Ubuntu image, with `bash -e`.
-# A step uses the network only if the image lacks a package. APT_MIRROR, PIP_INDEX_URL and NPM_REGISTRY are optional URLs.
+# A step downloads only the packages that the image lacks. APT_MIRROR, PIP_INDEX_URL and NPM_REGISTRY are optional URLs.
 
 # PACKAGE:PROOF, where the proof is a command or a file. An image that has its own Node.js, for example, gets no second one.
 TOOLS=(
