@@ -87,8 +87,8 @@ check_resume() {
     eventually prints '' find store/nbd -regextype egrep -regex '.*(/function\.[^/]*|\.kernel|\.initrd)/pins/[^.].*'
     for round in first second; do
         blixard vm suspend idle
-        # The cache report samples the boot object of each volume that is opened.
-        TRACED+='!/boot/' waits_for "a $round resume on the same node" 3 respond idle
+        # Background tasks read the boot object and the hot set of each volume that is opened.
+        TRACED+='!/boot/!/hint/' waits_for "a $round resume on the same node" 3 respond idle
     done
     blixard vm delete idle --purge
 }
