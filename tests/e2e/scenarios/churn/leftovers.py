@@ -64,6 +64,15 @@ def stored_volumes():
     """A purged volume leaves its root as a tombstone, which fences stale writers."""
     found = set()
     for directory, _, files in os.walk("store"):
-        if "/cluster." not in directory and set(files) - {"root"}:
+        names = {it for it in files if not is_fence(Path(directory, it))} - {"root"}
+        if "/cluster." not in directory and names:
             found.add(f"objects in {directory}")
     return found
+
+
+def is_fence(path):
+    """A takeover leaves a fence in the old session's journal, which also stays."""
+    try:
+        return path.parts[1] == "journal" and path.read_bytes() == b"GLIDEEND"
+    except FileNotFoundError:
+        return False
