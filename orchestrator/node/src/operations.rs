@@ -46,6 +46,11 @@ pub enum Task {
     DeleteCheckpoint {
         name: String,
     },
+    /// Deletes a recorded snapshot from these disks of the VM.
+    DeleteSnapshot {
+        name: String,
+        disks: Vec<Name>,
+    },
     RollBack {
         snapshot: String,
     },

@@ -122,6 +122,17 @@ impl<D: Storage> Snapshots<'_, D> {
         Ok(self.disks.remove_snapshot(disk, snapshot).await?)
     }
 
+    pub(crate) async fn remove_if_present(
+        &self,
+        disk: &Name,
+        snapshot: &str,
+    ) -> Result<(), StepError> {
+        match self.remove(disk, snapshot).await {
+            Err(StepError::Storage(failure)) if failure.error.is_absent() => Ok(()),
+            removed => removed,
+        }
+    }
+
     /// The snapshots among `all` that the policy's retention deletes now.
     pub async fn expired(
         &self,

@@ -27,6 +27,7 @@ enum Kind {
     Sandbox,
     Snapshot,
     Checkpoint,
+    DeleteSnapshot,
     Rollback,
     Attach,
     Import,
@@ -95,14 +96,17 @@ async fn prepare(play: &mut Play, kind: Kind, key: &str) -> (Vm, NodeId) {
     let key = spec.name.clone();
     assert!(play.ask(Command::Create { spec }).await);
     let node = settle(play).await.vms[&key].placement.unwrap().node;
-    if matches!(kind, Kind::Fork | Kind::Sandbox | Kind::Rollback) {
+    if matches!(
+        kind,
+        Kind::Fork | Kind::Sandbox | Kind::Rollback | Kind::DeleteSnapshot
+    ) {
         run(
             play,
             node,
             &key,
             Task::Snapshot {
                 name: BASE.to_owned(),
-                with_memory: true,
+                with_memory: kind != Kind::DeleteSnapshot,
             },
         )
         .await;
@@ -194,6 +198,13 @@ fn start(
                 with_memory: kind == Kind::Checkpoint,
             },
         ),
+        Kind::DeleteSnapshot => (
+            key.clone(),
+            Task::DeleteSnapshot {
+                name: BASE.to_owned(),
+                disks: vm.existing_disks().cloned().collect(),
+            },
+        ),
         Kind::Rollback => (
             key.clone(),
             Task::RollBack {
@@ -263,6 +274,11 @@ fn check(play: &Play, state: &State, kind: Kind, before: &Vm, new: &Name) -> boo
                 ),
                 (has_memory, has_memory)
             );
+            is_done
+        }
+        Kind::DeleteSnapshot => {
+            let is_done = state.snapshot_of(vm, BASE).is_none();
+            assert!(disks.iter().all(|it| has_snapshot(it, BASE) != is_done));
             is_done
         }
         Kind::Rollback => {
@@ -362,4 +378,4 @@ fn survives_a_crash_of_the_daemon_at_every_step() {
     )*};
 }
 
-interrupted!(fork: Fork, sandbox: Sandbox, snapshot: Snapshot, checkpoint: Checkpoint, rollback: Rollback, attach: Attach, import: Import);
+interrupted!(fork: Fork, sandbox: Sandbox, snapshot: Snapshot, checkpoint: Checkpoint, delete_snapshot: DeleteSnapshot, rollback: Rollback, attach: Attach, import: Import);

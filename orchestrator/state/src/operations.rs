@@ -67,7 +67,7 @@ pub enum OperationKind {
         name: Name,
         volumes: Vec<ForkedVolume>,
     },
-    /// Snapshots the volumes of a VM, with or without its memory volume. Recovery deletes the snapshot.
+    /// Takes or deletes a snapshot of a VM's volumes, with or without its memory volume. Recovery deletes the snapshot.
     Snapshot {
         vm: Name,
         name: String,
@@ -307,6 +307,15 @@ impl State {
         vm.disks
             .iter()
             .try_for_each(|it| self.check_volume_unreserved(&it.name))
+    }
+
+    /// Whether the recovery of an operation would delete this snapshot of the VM.
+    pub fn is_snapshot_provisional(&self, key: &Name, snapshot: &str) -> bool {
+        self.operations.values().any(|it| match &it.kind {
+            OperationKind::Snapshot { vm, name, .. }
+            | OperationKind::TemporarySnapshot { vm, name, .. } => vm == key && name == snapshot,
+            _ => false,
+        })
     }
 
     /// Refuses a snapshot that the recovery of an operation would delete.

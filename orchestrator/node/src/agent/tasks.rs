@@ -149,6 +149,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 let forked = self.unless_needed(&vm, self.fork_disk(&vm, &fork));
                 return forked.await.map(|()| Outcome::default());
             }
+            Task::DeleteSnapshot { name, disks } => {
+                let vm = vm?;
+                let delete = self.delete_recorded_snapshot(recorder, &vm, &name, &disks);
+                self.unless_needed(&vm, delete).await
+            }
             Task::DeleteCheckpoint { name } => {
                 let vm = vm?;
                 let deleted = self.unless_needed(&vm, self.delete_checkpoint(&vm, &name));

@@ -118,7 +118,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         }
     }
 
-    /// The recorded snapshots, and any others that all of the VM's disks have. Oldest first.
+    /// The recorded snapshots, and any others that all of the VM's disks have and no operation is working on. Oldest first.
     pub async fn list_snapshots(&self, name: &Name, options: &Options) -> Result<Vec<Snapshot>> {
         let (vm, other) = self.locate_snapshots(name, options).await?;
         if let Some(other) = other {
@@ -137,12 +137,15 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         .await?
         .into_iter();
         let mut all = lists.next().unwrap_or_default();
-        all.retain(|it| {
-            recorded.remove(&it.name).is_some()
-                || lists
-                    .as_slice()
-                    .iter()
-                    .all(|list| list.iter().any(|other| other.name == it.name))
+        self.cluster.known().look(|state| {
+            all.retain(|it| {
+                recorded.remove(&it.name).is_some()
+                    || !state.is_snapshot_provisional(name, &it.name)
+                        && lists
+                            .as_slice()
+                            .iter()
+                            .all(|list| list.iter().any(|other| other.name == it.name))
+            });
         });
         // These are from before the VM had its first disk.
         let mut earlier = Vec::from_iter(recorded.into_iter().map(|(name, at_ms)| Snapshot {
@@ -152,6 +155,30 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         earlier.sort_by(|a, b| a.taken_at.cmp(&b.taken_at));
         earlier.extend(all);
         Ok(earlier)
+    }
+
+    /// Deletes the snapshot from these disks of the VM as an operation, which is completed after a failure. Does nothing
+    /// and returns false if the snapshot has no record to lose, or has an operation already.
+    pub(super) async fn delete_recorded_snapshot(
+        &self,
+        vm: &Vm,
+        name: &str,
+        disks: Vec<Name>,
+    ) -> Result<bool> {
+        let key = &vm.spec.name;
+        let is_due = self.cluster.known().look(|state| {
+            state.snapshot_of(vm, name).is_some() && !state.is_snapshot_provisional(key, name)
+        }) && !disks.is_empty();
+        if is_due {
+            let name = name.to_owned();
+            self.run_task(
+                key,
+                Task::DeleteSnapshot { name, disks },
+                &Options::default(),
+            )
+            .await?;
+        }
+        Ok(is_due)
     }
 
     /// For a snapshot without a record.
@@ -272,19 +299,31 @@ impl Node {
             };
             self.run_task(key, task, &Options::default()).await?;
         }
-        let vm = Box::new(vm);
+        self.delete_disk_snapshots(&Box::new(vm), name).await
+    }
+
+    async fn delete_disk_snapshots(&self, vm: &Vm, name: &str) -> Result<()> {
         let disks = self.cluster.known().look(|state| {
-            state.snapshot_of(&vm, name)?;
+            state.snapshot_of(vm, name)?;
             Some(Vec::from_iter(
                 state
-                    .snapshot_disks(&vm, name)
+                    .snapshot_disks(vm, name)
                     .into_iter()
                     .map(|it| (state.archive.holder_of(&state.export(&it)), it)),
             ))
         });
-        let Some(disks) = disks else {
-            return self.delete_unrecorded_snapshot(&vm, name).await;
+        let Some(mut disks) = disks else {
+            return self.delete_unrecorded_snapshot(vm, name).await;
         };
+        let is_attached = |disk: &Name| vm.existing_disks().any(|it| it == disk);
+        let attached = disks
+            .iter()
+            .map(|it| it.1.clone())
+            .filter(is_attached)
+            .collect();
+        if self.delete_recorded_snapshot(vm, name, attached).await? {
+            disks.retain(|it| !is_attached(&it.1));
+        }
         for (item, disk) in disks.iter().rev() {
             let deleted = match item {
                 // Without the record, the item may be purged meanwhile.
@@ -296,7 +335,7 @@ impl Node {
                 )
                 .await
                 .or(Ok(())),
-                None if vm.existing_disks().any(|it| it == disk) => self
+                None if is_attached(disk) => self
                     .snapshots()
                     .remove(disk, name)
                     .await

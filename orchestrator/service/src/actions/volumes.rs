@@ -350,6 +350,15 @@ impl Node {
         {
             self.reclaim_idle_disks(&vm.spec.name).await?;
         }
+        if let (SnapshotAction::Delete(snapshot), Some(vm)) = (action, &vm) {
+            let mut disks = self
+                .read(|state| state.snapshot_disks(vm, snapshot))
+                .await?;
+            disks.retain(|disk| disk == name && vm.existing_disks().any(|it| it == disk));
+            if self.delete_recorded_snapshot(vm, snapshot, disks).await? {
+                return Ok(self.disks.list_snapshots(name).await?);
+            }
+        }
         let running = vm
             .as_ref()
             .filter(|it| it.placement.is_some())

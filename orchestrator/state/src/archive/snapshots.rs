@@ -255,6 +255,16 @@ impl State {
         }
     }
 
+    /// Refuses a snapshot that is being taken or deleted. It would pass for one that never had a record, and get the VM's
+    /// current definition.
+    pub fn check_snapshot_usable(&self, vm: &Vm, name: &str) -> Result<(), Refused> {
+        let key = &vm.spec.name;
+        match self.is_snapshot_provisional(key, name) && self.snapshot_of(vm, name).is_none() {
+            true => Err(ResourceError::Busy(key.clone(), "snapshot".to_owned()).into()),
+            false => Ok(()),
+        }
+    }
+
     /// Plans a fork of the snapshot, or without a name for one, a rollback.
     pub fn plan_snapshot(
         &self,
@@ -264,6 +274,7 @@ impl State {
     ) -> Result<Box<SnapshotPlan>, Refused> {
         let key = &source.spec.name;
         let refuse = |why: String| Refused::from(ResourceError::NotRestorable(key.clone(), why));
+        self.check_snapshot_usable(source, name)?;
         let saved = self
             .snapshot_of(source, name)
             .cloned()

@@ -159,6 +159,9 @@ impl Plan {
             }
             None => None,
         };
+        if let Some(name) = name {
+            state.check_snapshot_usable(source, name)?;
+        }
         let recorded = name.filter(|it| {
             fork.role.is_none() && (checkpoint.is_some() || state.snapshot_of(source, it).is_some())
         });

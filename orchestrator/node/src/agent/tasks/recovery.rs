@@ -291,10 +291,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                         .open(&self.cluster, placement.generation)
                         .await?;
                 }
-                match self.snapshots().remove(volume, name).await {
-                    Err(StepError::Storage(failure)) if failure.error.is_absent() => {}
-                    removed => removed?,
-                }
+                self.snapshots().remove_if_present(volume, name).await?;
             }
             Ok(())
         };

@@ -119,6 +119,42 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Ok(forked?)
     }
 
+    /// The record goes first, so after a failure the recovery must delete the disks' snapshots.
+    pub(super) async fn delete_recorded_snapshot(
+        &self,
+        recorder: &mut Recorder,
+        vm: &Vm,
+        name: &str,
+        disks: &[Name],
+    ) -> Result<Done, StepError> {
+        let key = &vm.spec.name;
+        self.check_local(vm)?;
+        if !disks
+            .iter()
+            .all(|disk| vm.existing_disks().any(|it| it == disk))
+        {
+            return Err(changing(key));
+        }
+        let delete = async {
+            recorder
+                .begin(OperationKind::Snapshot {
+                    vm: key.clone(),
+                    name: name.to_owned(),
+                    volumes: disks.iter().cloned().map(Into::into).collect(),
+                })
+                .await?;
+            for disk in disks {
+                self.snapshots().remove_if_present(disk, name).await?;
+            }
+            Ok(recorder.finish(None, Vec::new()).await?)
+        };
+        // A VM that waits for a node cannot be locked.
+        match vm.placement.is_some() || vm.needs_a_node() {
+            true => delete.await,
+            false => self.while_locked(vm, delete).await,
+        }
+    }
+
     /// Deletes the memory of a snapshot.
     pub(super) async fn delete_checkpoint(&self, vm: &Vm, name: &str) -> Result<(), StepError> {
         let volume = vm.spec.name.of_memory();

@@ -111,3 +111,18 @@ fn a_purged_volume_counts_while_a_snapshot_keeps_it() {
     )
     .unwrap_err();
 }
+
+#[test]
+fn a_half_deleted_snapshot_is_not_restored_with_the_current_definition() {
+    let mut log = snapshotted(json!({}));
+    let kind = json!({"snapshot": {"vm": VM, "name": "v1", "volumes": [VM, "lab__data"]}});
+    log.apply(json!({"operation": {"begin": {"id": "delete", "node": 1, "kind": kind}}}));
+    log.apply(json!({"archive": {"forget_backup": {"snapshot": "v1", "export": VM}}}));
+    let vm = &log.state.vms[&name(VM)];
+    for fork in [None, Some(&name("lab__copy"))] {
+        assert_eq!(
+            log.state.plan_snapshot(vm, "v1", fork).unwrap_err(),
+            crate::ResourceError::Busy(name(VM), "snapshot".to_owned()).into()
+        );
+    }
+}
