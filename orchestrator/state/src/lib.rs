@@ -179,9 +179,9 @@ pub struct State {
     /// The highest deleted version of each image name, in the order of the deletions.
     #[serde(default, skip_serializing_if = "is_default")]
     used_versions: VecDeque<(Name, u32)>,
-    /// Exports that an interrupted create may have left in the store.
+    /// Volumes that an interrupted create may have left in the store or in Ceph.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub abandoned_volumes: BTreeSet<Name>,
+    pub abandoned_volumes: BTreeMap<Name, blixard_api::storage::Backing>,
     #[serde(skip)]
     index: Index,
     #[serde(skip)]
@@ -375,7 +375,7 @@ impl Default for State {
             operations: BTreeMap::new(),
             certificate_orders: BTreeMap::new(),
             used_versions: VecDeque::new(),
-            abandoned_volumes: BTreeSet::new(),
+            abandoned_volumes: BTreeMap::new(),
             deployments: BTreeMap::new(),
             forgotten: wire::request_ids::Forgotten::default(),
             health: Box::default(),

@@ -129,9 +129,7 @@ impl Node {
                     size_gb: found.size_gb.max(spec.size_gb),
                 }),
                 (None, _) => {
-                    if backing.is_none() {
-                        self.mark_as_creating(&spec.name, generation).await?;
-                    }
+                    self.mark_as_creating(&spec.name, generation).await?;
                     match source.as_ref().filter(|it| it.placement.is_some()) {
                         Some(vm) => {
                             let task = Task::ForkDisk(Box::new(spec.clone()));

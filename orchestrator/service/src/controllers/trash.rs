@@ -1,6 +1,6 @@
 //! Empties the trash. The leader ages its items, and the steward purges them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blixard_api::model::Name;
@@ -63,9 +63,11 @@ impl<D: Storage> Trash<D> {
     async fn purge_abandoned_volumes(&self) {
         let mut trigger = Trigger::slow(&self.cluster, "abandoned volumes", RETRY_INTERVAL);
         loop {
-            let earlier = self.cluster.known().look(|it| it.abandoned_volumes.clone());
+            let names =
+                |state: &State| BTreeSet::from_iter(state.abandoned_volumes.keys().cloned());
+            let earlier = self.cluster.known().look(names);
             trigger.next().await;
-            for name in self.due(|state| &earlier & &state.abandoned_volumes) {
+            for name in self.due(|state| &earlier & &names(state)) {
                 if let Err(error) = Box::pin(self.purge_abandoned(&name)).await {
                     tracing::warn!(%name, error = error.message, "cannot delete the export of an interrupted create; retrying");
                 }
@@ -77,10 +79,11 @@ impl<D: Storage> Trash<D> {
         let delete = |generation| async move {
             // A repeated create may have adopted it.
             let replica = self.cluster.current().await?;
-            if !replica.look(|state| state.abandoned_volumes.contains(name)) {
+            let Some(backing) = replica.look(|state| state.abandoned_volumes.get(name).cloned())
+            else {
                 return Ok(VolumeOutcome::Unchanged);
-            }
-            self.disks.delete(name, generation).await?;
+            };
+            self.disks.delete_in(name, &backing, generation).await?;
             Ok(VolumeOutcome::Deleted)
         };
         let lock = volume_locks::of_volume(&self.cluster, name, Access::Detached);

@@ -133,7 +133,7 @@ impl State {
                 if outcome != VolumeOutcome::Unchanged {
                     self.abandoned_volumes.remove(&name);
                 } else if was_creating {
-                    self.abandoned_volumes.insert(name.clone());
+                    self.abandon_volume(name.clone());
                 }
                 match outcome {
                     VolumeOutcome::Unchanged => {}
@@ -203,15 +203,22 @@ impl State {
     /// A VM that has a disk of such a name has adopted the export.
     pub(crate) fn forget_adopted_volumes(&mut self) {
         let mut abandoned = std::mem::take(&mut self.abandoned_volumes);
-        abandoned.retain(|it| self.volume(it).is_err());
+        abandoned.retain(|it, _| self.volume(it).is_err());
         self.abandoned_volumes = abandoned;
     }
 
     pub(crate) fn unlock_volumes_of(&mut self, node: NodeId) {
-        let ended = self.volume_locks.extract_if(.., |_, it| it.node == node);
-        self.abandoned_volumes
-            .extend(ended.filter(|(_, it)| it.is_creating).map(|(name, _)| name));
+        let ended = Vec::from_iter(self.volume_locks.extract_if(.., |_, it| it.node == node));
+        for (name, _) in ended.into_iter().filter(|(_, it)| it.is_creating) {
+            self.abandon_volume(name);
+        }
         self.forget_deleted_classes();
+    }
+
+    /// The purge needs the volume's class, which is forgotten with its lock.
+    fn abandon_volume(&mut self, name: Name) {
+        let backing = self.backing(&name);
+        self.abandoned_volumes.insert(name, backing);
     }
 
     /// Adds the disks that a VM leaves behind to the catalog.

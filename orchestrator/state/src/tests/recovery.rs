@@ -311,3 +311,26 @@ fn deleting_and_restoring_a_vm_bypasses_no_policy_and_keeps_its_salvage() {
         ["back"]
     );
 }
+
+#[test]
+fn an_abandoned_volume_keeps_its_class_only_for_the_purge() {
+    for backing in [
+        json!({"class": "replicated", "pool": blixard_api::storage::STORE_POOL}),
+        json!({"class": "rbd", "pool": "fast"}),
+    ] {
+        let mut log = Log {
+            state: State::default(),
+            at_ms: 1000,
+        };
+        log.apply(json!({"join": {"node": 1, "name": "n1", "resources": {"cpus": 1, "memory_mb": 1024}, "schema": SCHEMA}}));
+        log.apply(json!({"volume": {"lock": {"name": "copy", "node": 1, "token": "t", "access": "detached"}}}));
+        let generation = log.state.generation;
+        log.apply(json!({"ceph": {"assign": {"name": "copy", "generation": generation, "backing": backing}}}));
+        log.apply(json!({"usage": {"creating": {"volume": "copy", "generation": generation}}}));
+        log.apply(
+            json!({"volume": {"unlock": {"name": "copy", "token": "t", "outcome": "unchanged"}}}),
+        );
+        assert_eq!(json!(log.state.abandoned_volumes), json!({"copy": backing}));
+        assert_eq!(log.state.chosen_backing(&name("copy")), None);
+    }
+}
