@@ -170,6 +170,8 @@ class Client:
             effects = vm_effects(vm, effects)
             # The rollback names the snapshot that keeps the replaced state.
             effects[f"snapshot/{vm}/before-restore-*"] = UNKNOWN
+            # It also copies the disks that have left the VM, as `NAME-2` and so on.
+            effects["volume/*-[0-9]"] = UNKNOWN
             words = f"vm snapshot restore {vm} {name}"
             self.send("rollback", words, [vm], effects, origin=origin)
 

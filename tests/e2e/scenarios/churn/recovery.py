@@ -122,11 +122,11 @@ def salvage_point(item):
 
 
 def catalog_point(source, item, origin):
-    name = item["name"]
+    name, at = item["name"], item["at_ms"] / 1000
     words = f"{source} restore {name} --id {item['id']} --as {{new}}"
     # Salvage follows its VM through the trash, and takes the VM's new name.
     for command in commands_on(name):
-        if command.words.startswith("trash restore") and command.began > origin.began:
+        if command.words.startswith("trash restore") and command.began > at:
             origin = replace(origin, name=command.origin.name)
     return Point(words, name, origin, item["is_vm"])
 
