@@ -41,7 +41,7 @@ pub struct Planner<'a> {
 pub struct Step<'a> {
     outcome: Outcome,
     write: Option<BoxFuture<'a, Result<Done>>>,
-    /// The request's `if_revision` has refused the write.
+    /// The resource has changed since the request's `if_revision`.
     is_stale: bool,
 }
 
@@ -52,6 +52,7 @@ impl Node {
         let mut order = Vec::from_iter(&request.resources);
         order.sort_by_key(|it| Kind::named(&it.kind).map(|it| it.info().stage));
         let mut steps = planner.plan_all(order).await;
+        check_fresh(&steps)?;
         let (mut prunes, released) = prune::plan(&planner);
         let is_refused = steps
             .iter()
@@ -74,10 +75,7 @@ impl Node {
                 planner.release(released).await?;
             }
         }
-        // The client has to read again, and needs no outcomes.
-        if steps.iter().any(|it| it.is_stale) {
-            return Err(ResourceError::Changed.into());
-        }
+        check_fresh(&steps)?;
         Ok(steps
             .into_iter()
             .chain(prunes)
@@ -202,12 +200,8 @@ impl<'a> Planner<'a> {
         declaration: &'a Declaration,
         step: &mut Step<'a>,
     ) -> Result<()> {
-        let (node, caller, request, written) = (
-            self.node,
-            self.caller,
-            self.request,
-            Some(&declaration.spec),
-        );
+        let (node, caller, request) = (self.node, self.caller, self.request);
+        let written = Some(&declaration.spec);
         let key = self.declare::<K>(declaration)?;
         step.outcome.kept = self.look(|state| kept_fields::<K>(state, &key, &declaration.spec));
         let named = parse::<K>(with_fields(&declaration.spec, &step.outcome.kept))?;
@@ -217,6 +211,8 @@ impl<'a> Planner<'a> {
             }
         };
         let (mut spec, footprint) = self.look(|state| -> Result<_> {
+            let has_changed = |revision| state.has_changed_since(K::KIND, &key, revision);
+            step.is_stale = node.cluster.read_at().is_some_and(has_changed);
             let mut spec = resolve::<K>(state, caller, named.clone(), written)?;
             follow(state, &mut spec, &named);
             let footprint = authorize::<K>(state, caller, &spec)?;
@@ -408,6 +404,19 @@ impl<'a> Planner<'a> {
             Some(state) => read(state),
             None => self.node.cluster.known().look(read),
         }
+    }
+}
+
+/// A stale declaration would undo a newer change, which may be why it is refused or needs a restart. The client has to read
+/// again, and needs no outcomes.
+fn check_fresh(steps: &[Step<'_>]) -> Result<()> {
+    let is_refused = |it: &Outcome| it.error.is_some() || it.is_left;
+    match steps
+        .iter()
+        .any(|it| it.is_stale && is_refused(&it.outcome))
+    {
+        true => Err(ResourceError::Changed.into()),
+        false => Ok(()),
     }
 }
 

@@ -111,6 +111,13 @@ impl State {
             .ok_or(ResourceError::Changed)
     }
 
+    /// Whether the resource exists, and was written after this revision.
+    pub fn has_changed_since(&self, kind: Kind, name: &Name, revision: u64) -> bool {
+        self.schema >= 13
+            && self.contains(kind, name)
+            && !self.is_unchanged(&Definition::Resource(kind, name), revision)
+    }
+
     /// Changing a volume takes several commands, so the caller checks this under the volume's lock, or makes the change to its VM conditional.
     pub fn check_volume_unchanged(
         &self,

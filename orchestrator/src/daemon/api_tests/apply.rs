@@ -123,3 +123,24 @@ async fn omitted_fields_keep_what_operators_set() {
         .await;
     assert_eq!(outcomes[0]["changes"], json!(["replicas: 5 -> 1"]));
 }
+
+#[tokio::test]
+async fn a_stale_declaration_is_refused_as_stale_and_not_for_what_it_would_undo() {
+    let api = Api::start(SCHEMA).await;
+    let route = |service| json!({"name": "web", "service": service, "listen": 18081});
+    let set = [
+        ("service", service("old")),
+        ("service", service("new")),
+        ("ingress", route("old")),
+    ];
+    api.apply(&json!({}), &set).await;
+    let revision = api.get("shop", "revision").await["revision"].take();
+    api.apply(&json!({}), &[("ingress", route("new"))]).await;
+    api.ok("shop DELETE services/old", Value::Null).await;
+    for dry_run in [true, false] {
+        let request =
+            json!({"dry_run": dry_run, "resources": [{"kind": "ingress", "spec": route("old")}]});
+        let line = format!("shop POST apply?if_revision={revision}");
+        api.refuses("concurrent_change", &line, request).await;
+    }
+}
