@@ -358,6 +358,34 @@ fn interrupt_every_step(kind: Kind, fault: Fault) {
     assert_eq!(wrong, [""; 0]);
 }
 
+#[test]
+fn a_rollback_that_races_the_deletion_of_its_snapshot_leaves_the_vm_able_to_start() {
+    let (wrong, _) = play_script(0, Planted::Nothing, async |play| {
+        play.stage.set_latency(Some(10));
+        play.set_up().await;
+        let mut outcomes = BTreeSet::new();
+        for round in 0..24_u32 {
+            let key = name(&format!("old{round}x"));
+            let (vm, node) = prepare(play, Kind::DeleteSnapshot, key.as_str()).await;
+            assert!(play.ask(want(key.clone(), Wanted::Stopped)).await);
+            settle(play).await;
+            let other = *play.nodes.keys().find(|it| **it != node).unwrap();
+            let mut order = [(Kind::DeleteSnapshot, node), (Kind::Rollback, other)];
+            order.rotate_left(round as usize % 2);
+            let first = start(play, order[0].0, &vm, order[0].1, &key);
+            sleep(STEP * (round / 2)).await;
+            let second = start(play, order[1].0, &vm, order[1].1, &key);
+            drop((first.await.unwrap(), second.await.unwrap()));
+            let state = settle(play).await;
+            assert_eq!(state.vms[&key].guest.rollback, None);
+            outcomes.insert(state.vms[&key].wanted == Wanted::Running);
+            assert!(play.ask(want(key, Wanted::Deleted)).await);
+        }
+        assert_eq!(outcomes.len(), 2, "one of the two always came first");
+    });
+    assert_eq!(wrong, [""; 0]);
+}
+
 macro_rules! interrupted {
     ($($module:ident: $kind:ident),*) => {$(
         mod $module {

@@ -29,6 +29,30 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         request_id: Option<String>,
     ) -> Result<Outcome, StepError> {
         let key = &vm.spec.name;
+        let locked = async {
+            // Before the lock, another node could still delete the snapshot.
+            let checkpoint = self.find_snapshot(vm, name).await?;
+            self.roll_back_locked(recorder, key, name, checkpoint, request_id)
+                .await
+        };
+        let (mut outcome, replaced) = self.while_locked(vm, locked).await?;
+        for copy in replaced {
+            if let Err(error) = self.move_to_trash(&copy).await {
+                outcome
+                    .notes
+                    .push(format!("cannot delete volume `{}`: {error}", copy.local()));
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Fails unless each of its disks has the snapshot. Returns its checkpoint, if it has one.
+    async fn find_snapshot(
+        &self,
+        vm: &Vm,
+        name: &str,
+    ) -> Result<Option<Box<Checkpoint>>, StepError> {
+        let key = &vm.spec.name;
         let (is_plain, disks) = self.cluster.known().look(|state| {
             (
                 state.schema >= 12 && state.checkpoint(key, name).is_none(),
@@ -44,20 +68,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 "VM `{key}` has no snapshot `{name}`; see `blixard vm snapshot list {key}`"
             )));
         }
-        let (mut outcome, replaced) = self
-            .while_locked(
-                vm,
-                self.roll_back_locked(recorder, key, name, checkpoint, request_id),
-            )
-            .await?;
-        for copy in replaced {
-            if let Err(error) = self.move_to_trash(&copy).await {
-                outcome
-                    .notes
-                    .push(format!("cannot delete volume `{}`: {error}", copy.local()));
-            }
-        }
-        Ok(outcome)
+        Ok(checkpoint)
     }
 
     async fn move_to_trash(&self, volume: &Name) -> Result<Done, StepError> {
