@@ -133,7 +133,7 @@ in
           domain = nullable types.str "Clients reach the listener as `*.DOMAIN`.";
           certificate_file = nullable types.str "PEM wildcard certificate. Without it, the listener serves plain HTTP.";
           key_file = nullable runtimePath "PEM private key of that certificate.";
-          spares = nullable (types.ints.between 0 255) "Sandboxes to prepare for each recently used template.";
+          spares = nullable (types.ints.between 0 32) "Sandboxes to prepare for each recently used template.";
           base_image = nullable types.str "Debian or Ubuntu image of the built-in templates.";
           apt_mirror = nullable types.str "APT mirror of the built-in templates.";
           pip_index = nullable types.str "Python package index of the built-in templates.";
@@ -180,6 +180,7 @@ in
         otlp_endpoint = nullable types.str "Base URL of an OTLP/HTTP receiver for VM logs and the access log.";
         otlp_headers = nullable (types.attrsOf types.str) "Headers of those requests. The Nix store is world-readable, so use `credentials.otlpAuthorization` for a token.";
       };
+      registry.anonymous_for_teams = nullable types.bool "Pull a team's images without the node's registry logins.";
       tailscale = {
         tag = nullable types.str "ACL tag of the nodes.";
         socket = nullable runtimePath "LocalAPI socket.";
@@ -189,6 +190,7 @@ in
         hypervisor = nullable (types.enum [ "qemu" "firecracker" ]) "Defaults to Firecracker if it and KVM are available.";
         spare_processes = nullable types.ints.unsigned "Hypervisor processes started ahead of demand. Defaults to 1.";
         lambda_listen = nullable socketAddress "IP and port of the Lambda endpoint.";
+        lambda_namespace = nullable (types.strMatching "[a-z0-9-]{1,63}") "The only namespace that unsigned invocations reach. Defaults to all.";
         cache_mb = nullable types.ints.unsigned "Disk space for function snapshots on a node without FUSE.";
         devices = nullable (types.attrsOf types.ints.unsigned) "Counts that instances can reserve, without a device in the guest.";
       };

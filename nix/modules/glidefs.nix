@@ -156,8 +156,12 @@ in
         storage_class = nullable types.str "Storage class of new objects.";
         strict_conditional_writes = nullable types.bool "Refuse a store whose If-Match creates a missing key.";
       };
-      servers.api.address = withDefault socketAddress "127.0.0.1:8080" "IP and port of the HTTP API.";
-      servers.api.tls = certificate;
+      servers.api = {
+        address = withDefault socketAddress "127.0.0.1:8080" "IP and port of the HTTP API.";
+        advertised_host = nullable types.str "Name or IP address at which other nodes reach the API. Defaults to the hostname.";
+        allowed_hosts = nullable (types.listOf types.str) "Further `Host` names that a loopback API without a token accepts.";
+        tls = certificate;
+      };
       servers.nbd = {
         unix_socket = withDefault (types.nullOr runtimePath) "/run/glidefs/nbd.sock" "Socket path.";
         address = nullable socketAddress "IP and port for NBD over TCP.";
@@ -184,6 +188,7 @@ in
       };
       aws = {
         endpoint = nullable types.str "S3 endpoint URL.";
+        endpoint_url = nullable types.str "Same as `endpoint`.";
         region = nullable types.str "S3 region.";
         default_region = nullable types.str "Same as `region`.";
         profile = nullable types.str "AWS profile. The unit hides home directories, so set `AWS_CONFIG_FILE`.";
@@ -210,11 +215,16 @@ in
       };
       journal = journalBucket // {
         enabled = nullable types.bool "Set it to false while a node that may take over runs a release before 0.5.0.";
+        session_token_file = nullable runtimePath "File with its session token. Requires both key files.";
       };
       ceph = {
         conf = nullable runtimePath "File that names the monitors and the keyring. Defaults to /etc/ceph/ceph.conf.";
         user = nullable types.str "The cephx user. Defaults to admin.";
         pool = nullable types.str "Replicated pool for journals.";
+      };
+      scrub = {
+        interval_s = nullable (types.ints.between 0 31622400) "Time between the starts of two passes over all stored data. Defaults to 0, which is off.";
+        bytes_per_s = nullable (types.ints.between 65536 1099511627776) "Read rate limit of a pass.";
       };
       log = {
         format = nullable (types.enum [ "text" "json" ]) "Log format.";

@@ -25,6 +25,7 @@ let
     inherit (config.networking) firewall;
     environment = config.environment or { };
     kernelModules = config.boot.kernelModules or [ ];
+    settings = config.services.blixard.settings or config.services.glidefs.settings or { };
     units = config.systemd.services or { };
     errors = map (it: it.message) (builtins.filter (it: !it.assertion) (config.assertions or [ ]));
   };
@@ -32,7 +33,11 @@ let
   # Both services on one host, without credentials.
   combined = generateApiToken: (host "glidefs" {
     inherit generateApiToken;
-    settings = { cache = { dir = "${work}/combined-cache"; disk_size_gb = 1; }; storage.url = "file://${work}/combined-store"; };
+    settings = {
+      cache = { dir = "${work}/combined-cache"; disk_size_gb = 1; };
+      storage.url = "file://${work}/combined-store";
+      aws.endpoint_url = "https://127.0.0.1:9000";
+    };
   }).extendModules {
     modules = [
       (withBinaries "blixard" blixard.nixosModules.blixard)
@@ -53,6 +58,7 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
     settings = {
       cache = { dir = "${work}/cache"; disk_size_gb = 1; dirty_max_gb = 0.5; memory_size_gb = 1; shards = 1; };
       storage = { url = "file://${work}/store"; compression = "zstd"; };
+      servers.api = { advertised_host = "storage.example.com"; allowed_hosts = [ "proxy.example.com" ]; };
       servers.nbd = {
         address = "127.0.0.1:10809"; auto_create_size_gb = 1; blocks_per_batch = 10; sync_delay_ms = 100; shared = false;
         prepare_on_connect = false; inline_small_syncs = true; grace_s = 1; read_wait_s = 1; spin_us = 0; guest_users_from = 1879048193;
@@ -64,8 +70,9 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
       };
       journal = {
         enabled = true; url = "file://${work}/journal"; endpoint = "http://127.0.0.1:9000"; region = "test"; allow_http = true;
-        access_key_id_file = secret; secret_access_key_file = secret;
+        access_key_id_file = secret; secret_access_key_file = secret; session_token_file = secret;
       };
+      scrub = { interval_s = 86400; bytes_per_s = 65536; };
       log = { format = "json"; level = "warn"; };
     };
   };
@@ -98,7 +105,10 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
       glidefs = { api = "http://127.0.0.1:8080"; socket = "/run/glidefs/nbd.sock"; };
       qemu = { program = "qemu-system-x86_64"; accelerator = "tcg"; };
       network = { dns_servers = [ "127.0.0.1" ]; deny = [ "192.0.2.0/24" ]; trusted_proxies = [ "192.0.2.8/29" ]; };
-      functions = { lambda_listen = "127.0.0.1:9001"; cache_mb = 100; devices.gpu = 2; hypervisor = "qemu"; spare_processes = 0; };
+      functions = {
+        lambda_listen = "127.0.0.1:9001"; lambda_namespace = "default"; cache_mb = 100; devices.gpu = 2; hypervisor = "qemu"; spare_processes = 0;
+      };
+      registry.anonymous_for_teams = true;
       nix.cache = "file://${work}/nix-cache";
     };
   };
