@@ -29,6 +29,12 @@ variable "bin_dir" {
   default = "/usr/local/bin"
 }
 
+variable "revision" {
+  description = "Any text, such as the release. Change it to replace the allocations after installing new programs in bin_dir"
+  type        = string
+  default     = ""
+}
+
 variable "nomad_data_dir" {
   description = "The clients' data_dir. raw_exec mounts nothing, so the plugin uses Nomad's own paths"
   default     = "/opt/nomad/data"
@@ -154,6 +160,8 @@ job "glidefs" {
         CACHE_DIR  = var.cache_dir
         CACHE_SIZE = var.cache_size
         JOURNAL    = var.journal ? "on" : "off"
+        # No program reads it. Nomad replaces an allocation when its environment changes.
+        REVISION = var.revision
       }
 
       template {
@@ -201,7 +209,8 @@ job "glidefs" {
 
       env {
         # Formatting needs a sparse file on a disk.
-        TMPDIR = "${NOMAD_TASK_DIR}"
+        TMPDIR   = "${NOMAD_TASK_DIR}"
+        REVISION = var.revision
       }
 
       template {
