@@ -432,7 +432,8 @@ impl State {
                 self.adopt_forks(plan)
             }
             SnapshotChange::Restore { plan, memory } => {
-                self.vms
+                let now = self
+                    .vms
                     .get(key)
                     .filter(|it| {
                         it.placement.is_none()
@@ -440,6 +441,7 @@ impl State {
                             && it.template().is_none()
                     })
                     .ok_or_else(|| Refused::Stale(key.clone()))?;
+                let plan = &self.updated_plan(plan, now);
                 self.prepare_for(plan, at_ms)?;
                 self.check_shared(&plan.vm)?;
                 self.become_spec(key, plan.vm.clone())?;
@@ -452,6 +454,16 @@ impl State {
                 Ok(())
             }
         }
+    }
+
+    /// The VM may have been changed while its disks were rolled back.
+    fn updated_plan(&self, plan: &SnapshotPlan, now: &Vm) -> Box<SnapshotPlan> {
+        let mut plan = Box::new(plan.clone());
+        if self.schema >= 13 {
+            keep_current_settings(&mut plan.vm, now);
+            plan.limit_host_shares(now);
+        }
+        plan
     }
 
     fn prepare_for(&mut self, plan: &SnapshotPlan, at_ms: u64) -> Result<(), Refused> {
@@ -498,14 +510,31 @@ impl State {
     }
 }
 
-/// Takes from the snapshot what the guest has seen. Ports, labels, placement and policies stay as they are now.
+/// Takes from the snapshot what the guest has seen.
 fn definition(
     then: &VmDefinition,
     now: &Vm,
     snapshot: &str,
     fork: Option<&Name>,
 ) -> Result<VmDefinition, String> {
-    let (mut vm, spec) = (then.clone(), now.spec.clone());
+    let mut vm = then.clone();
+    keep_current_settings(&mut vm, now);
+    match fork {
+        Some(fork) => {
+            vm.settings.hostname = None;
+            vm.fork(fork, Some(snapshot))
+                .map_err(|error| error.to_string())
+        }
+        None => {
+            vm.spec.name = now.spec.name.clone();
+            Ok(vm)
+        }
+    }
+}
+
+/// Ports, labels, placement and policies stay as they are now.
+fn keep_current_settings(vm: &mut VmDefinition, now: &Vm) {
+    let spec = now.spec.clone();
     (vm.spec.ports, vm.spec.labels, vm.spec.place, vm.spec.idle) =
         (spec.ports, spec.labels, spec.place, spec.idle);
     vm.settings
@@ -527,15 +556,4 @@ fn definition(
         .settings
         .bandwidth_mbit
         .filter(|_| vm.settings.network.is_some());
-    match fork {
-        Some(fork) => {
-            vm.settings.hostname = None;
-            vm.fork(fork, Some(snapshot))
-                .map_err(|error| error.to_string())
-        }
-        None => {
-            vm.spec.name = spec.name;
-            Ok(vm)
-        }
-    }
 }

@@ -126,3 +126,17 @@ fn a_half_deleted_snapshot_is_not_restored_with_the_current_definition() {
         );
     }
 }
+
+#[test]
+fn a_rollback_keeps_a_change_that_was_made_after_its_plan() {
+    let mut log = snapshotted(json!({"shares": [{"source": "/srv", "target": "/srv"}]}));
+    let plan = log.plan();
+    log.apply(json!({"snapshot": {"begin": {"vm": VM, "name": "v1"}}}));
+    let changed = json!({"name": VM, "disks": plan.vm.spec.disks, "labels": {"tier": "db"}, "failover": "lossless"});
+    log.apply(json!({"define": {"vm": changed, "how": "change"}}));
+    log.apply(json!({"snapshot": {"restore": {"plan": plan, "memory": null}}}));
+    let vm = log.state.vms[&name(VM)].definition();
+    assert_eq!(json!(vm.spec.labels), json!({"tier": "db"}));
+    assert_eq!(json!(vm.settings.failover), json!("lossless"));
+    assert_eq!(vm.settings.shares.len(), 0);
+}
