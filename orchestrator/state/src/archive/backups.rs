@@ -155,12 +155,24 @@ impl State {
     pub fn forget_backups(&mut self, snapshot: Option<&str>, export: &Name) {
         let schema = self.schema;
         self.archive.forget_snapshots_with(snapshot, export);
+        let mut images = BTreeSet::new();
         self.archive.backups.retain(|name, taken| {
             if snapshot.is_none_or(|it| it == name) {
-                taken.retain(|_, saved| saved.forget(export, schema));
+                taken.retain(|_, saved| {
+                    images.extend(
+                        saved
+                            .memory_export()
+                            .filter(|_| saved.has_export(export))
+                            .cloned(),
+                    );
+                    saved.forget(export, schema)
+                });
             }
             !taken.is_empty()
         });
+        for image in images.iter().filter(|_| schema >= 13) {
+            self.archive.expire_unneeded_memory(image);
+        }
     }
 
     pub(super) fn keep_deleted(&mut self, policy: &Name, days: u16) -> Result<(), Refused> {

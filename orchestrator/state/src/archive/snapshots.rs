@@ -117,6 +117,11 @@ impl Saved {
         self.disks.iter().any(|it| *it.export == *export)
     }
 
+    pub(super) fn memory_export(&self) -> Option<&Name> {
+        self.vm.as_ref()?.memory.as_ref()?;
+        Some(&self.disks.last()?.export)
+    }
+
     /// The VM's disks in their order, without a memory image. `None` if one is missing.
     pub(crate) fn vm_disks(&self) -> Option<Vec<&SavedDisk>> {
         self.vm

@@ -23,15 +23,35 @@ impl Archive {
         let disks = &self.held[&id].saved.disks;
         let backups = self.backups.values().flat_map(BTreeMap::values);
         let images: Vec<_> = backups
-            .filter(|saved| saved.vm.as_ref().is_some_and(|it| it.memory.is_some()))
             .filter(|saved| disks.iter().any(|it| has(saved, &it.export)))
-            .filter_map(|saved| saved.disks.last())
+            .filter_map(Saved::memory_export)
             .collect();
         self.held
             .iter()
-            .filter(|(_, held)| images.iter().any(|it| has(&held.saved, &it.export)))
+            .filter(|(_, held)| images.iter().any(|it| has(&held.saved, it)))
             .map(|it| *it.0)
             .collect()
+    }
+
+    /// Expires the unlisted item of this memory image, unless a backup still includes it. No command could reach it later.
+    pub(super) fn expire_unneeded_memory(&mut self, image: &Name) {
+        let mut backups = self.backups.values().flat_map(BTreeMap::values);
+        if backups.any(|it| it.has_export(image)) {
+            return;
+        }
+        for held in self
+            .held
+            .values_mut()
+            .filter(|it| it.saved.has_export(image))
+        {
+            match held.retention {
+                Retention::Backups => {}
+                // This fails a purge in progress, which may have decided to keep the image.
+                EXPIRED => held.generation = Generation(0),
+                _ => continue,
+            }
+            held.retention = Retention::Expired { with_backups: true };
+        }
     }
 
     pub(super) fn age(&mut self, seconds: u32) {

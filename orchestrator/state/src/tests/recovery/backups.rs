@@ -162,3 +162,23 @@ fn the_last_copied_backup_stays_while_copies_fail() {
     assert_eq!(run(DAYS[1], false), [DAYS[1]]);
     assert_eq!(run(DAYS[2], true), DAYS[..2]);
 }
+
+#[test]
+fn a_retired_memory_image_expires_with_the_last_backup_that_includes_it() {
+    let mut log = cluster(SCHEMA);
+    for snapshot in &DAYS[..2] {
+        let disks = [name("old"), name("data"), name("old").of_memory()];
+        let mut saved = json!(log.state.save_vm(&log.state.vms[&name("old")], &disks, 0));
+        saved["vm"]["memory"] = json!([{"bytes": 4096, "cuts": {}}, null]);
+        log.apply(json!({"archive": {"backed_up": {"snapshot": snapshot, "saved": saved}}}));
+    }
+    log.apply(json!({"archive": {"retire_memory": {"vm": "old", "export": "old.memory"}}}));
+    let id = log.state.revision;
+    for (snapshot, retention) in [
+        (DAYS[0], crate::Retention::Backups),
+        (DAYS[1], crate::Retention::Expired { with_backups: true }),
+    ] {
+        log.apply(json!({"archive": {"forget_backup": {"snapshot": snapshot, "export": "old"}}}));
+        assert_eq!(log.state.archive.held[&id].retention, retention);
+    }
+}
