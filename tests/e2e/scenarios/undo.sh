@@ -113,6 +113,8 @@ check_drill() {
     start_node 2
     refuses 'is alive' on 2 blixard cluster restore
     on 2 blixard cluster restore --drill
+    # Separate forks are from different instants only if the VM happens to publish between them.
+    grep -a 'forked group=' "$WORK/n2/glidefs.log"
     on 2 blixard vm start db
     CONSOLE_NODE=2 await_count db
     CONSOLE_NODE=2 booted_with db "$before" "$(CONSOLE_NODE=1 last_count db)"
