@@ -4,6 +4,7 @@
 #   libraries  Powertools parses the event, and Pillow's image survives the ingress
 #   isolation  two namespaces use the same names, and their functions and VMs reach only their own
 #   callbacks  a Node.js callback handler runs from a zip file with Windows paths
+#   reconnect  a Python instance answers although its first connection to the Runtime API fails
 #   uuids      INSTANCES instances of each runtime (default 100) return different UUIDs
 #   versions   a versioned runtime comes from a registry, and stays at its digest
 # shellcheck disable=SC2016 # The guests expand these variables.
@@ -165,6 +166,27 @@ END
     blixard fn delete legacy
 }
 
+check_reconnect() {
+    cat >stalled.py <<'END'
+import resource, runtime_client
+
+def next_without_sockets():
+    runtime_client.next = original
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        return original()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+original, runtime_client.next = runtime_client.next, next_without_sockets
+handler = lambda *_: runtime_client.next is original
+END
+    blixard fn deploy stalled stalled.py
+    prints true blixard fn invoke stalled
+    blixard fn delete stalled
+}
+
 check_uuids() {
     local name number
     printf '%s\n' 'import random, uuid' 'handler = lambda *_: [str(uuid.uuid4()), random.random()]' >uuids.py
@@ -207,4 +229,4 @@ check_versions() {
 }
 
 start_cluster 1
-run_steps postgres libraries isolation callbacks uuids versions
+run_steps postgres libraries isolation callbacks reconnect uuids versions

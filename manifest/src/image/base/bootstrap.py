@@ -4,6 +4,7 @@
 import mmap
 import os
 import sys
+from contextlib import suppress
 from importlib import import_module
 
 TASK_ROOT = "/var/task"
@@ -11,6 +12,7 @@ TASK_ROOT = "/var/task"
 SNAPSHOT_NOTES = "/run/blixard/snapshot-notes"
 # Text that occurs in libraries with the generator of OpenSSL, BoringSSL, mbed TLS or Rust.
 GENERATOR_MARKS = (b"RAND_bytes", b"/rand/rand", b"CTR-DRBG", b"ctr_drbg", b"ThreadRng")
+CONNECT_RETRIES = 3
 
 
 def main() -> None:
@@ -21,6 +23,7 @@ def main() -> None:
     sys.dont_write_bytecode = True
     # Imported before the path changes, so that the function cannot shadow it.
     runtime = import_module("awslambdaric.__main__")
+    retry_connections()
     if os.environ.get("AWS_LAMBDA_INITIALIZATION_TYPE") != "on-demand":
         prepare_for_snapshot()
     os.chdir(TASK_ROOT)
@@ -32,6 +35,20 @@ def main() -> None:
     ]
     # The command-line entry point, because nixpkgs may have another major version than pip installs.
     runtime.main([sys.argv[0], os.environ["_HANDLER"]])
+
+
+def retry_connections() -> None:
+    """awslambdaric exits if connecting takes over a second. A clone can wait that long for its memory pages."""
+    client = import_module("awslambdaric.lambda_runtime_client").LambdaRuntimeClient
+    original = client.wait_next_invocation
+
+    def wait(self: object) -> object:
+        for _ in range(CONNECT_RETRIES):
+            with suppress(RuntimeError):
+                return original(self)
+        return original(self)
+
+    client.wait_next_invocation = wait
 
 
 def prepare_for_snapshot() -> None:
