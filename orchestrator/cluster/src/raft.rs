@@ -132,12 +132,6 @@ impl AskError {
     }
 }
 
-/// Followers get one heartbeat interval to confirm the leader, which a busy one can miss.
-async fn may_confirm_again(began: Instant) -> bool {
-    tokio::time::sleep(LOOK_EVERY).await;
-    began.elapsed() < Duration::from_millis(500)
-}
-
 impl From<ClientError> for AskError {
     fn from(error: ClientError) -> Self {
         Self::unavailable(&error)
@@ -353,7 +347,7 @@ impl Cluster {
                 Ok(_) => return self.commit_once().await.map(|()| &*self.replica),
                 Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => to,
                 Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
-                    if may_confirm_again(began).await {
+                    if self.may_confirm_again(began).await {
                         continue;
                     }
                     return Err(AskError::unavailable(&NO_QUORUM));
@@ -368,7 +362,7 @@ impl Cluster {
             let index = self.unless_replaced(&to, Duration::ZERO, Box::pin(index));
             let index: Option<u64> = match index.await {
                 // A leader that has just handed over refuses, although the cluster has a quorum.
-                Some(Err(_)) if may_confirm_again(began).await => continue,
+                Some(Err(_)) if self.may_confirm_again(began).await => continue,
                 Some(index) => index.map_err(|it| self.forwarding_error(it))?,
                 None if began.elapsed() < LEADER_WAIT_MAX => continue,
                 None => return Err(AskError::unavailable(&LEADER_CHANGED)),
@@ -381,6 +375,13 @@ impl Cluster {
                 .map_err(|_late| AskError::unavailable(&behind))?;
             return Ok(&self.replica);
         }
+    }
+
+    /// Followers get one heartbeat interval to confirm the leader, which a busy one can miss. They count as lost only
+    /// after the election timeout.
+    async fn may_confirm_again(&self, began: Instant) -> bool {
+        tokio::time::sleep(LOOK_EVERY).await;
+        began.elapsed() < Duration::from_millis(self.raft.config().election_timeout_max)
     }
 
     /// If no leader has followed the one that did not respond, the cause is the missing quorum.
@@ -441,7 +442,7 @@ impl Cluster {
             match self.raft.get_read_log_id().await {
                 Ok((index, _)) => return Ok(index.map(|it| it.index)),
                 Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))
-                    if may_confirm_again(began).await => {}
+                    if self.may_confirm_again(began).await => {}
                 Err(RaftError::APIError(_)) => return Err(AskError::unavailable(&NO_QUORUM)),
                 Err(error) => return Err(AskError::unavailable(&error)),
             }

@@ -85,6 +85,22 @@ fn a_rolling_restart_pauses_no_vm_even_without_the_store() {
     });
 }
 
+/// The partition stands in for busy followers.
+#[test]
+fn a_read_succeeds_if_the_followers_answer_within_the_election_timeout() {
+    check(async |play| {
+        let id = play.able().voters().1.expect("a leader");
+        let leader = play.nodes[&id].cluster.clone().expect("it runs");
+        play.net.cut(&[id]);
+        let (read, ()) = tokio::join!(leader.current(), async {
+            // The shortest simulated election timeout is 650 ms.
+            sleep(Duration::from_millis(620)).await;
+            play.net.cut(&[]);
+        });
+        read.expect("the cluster has kept its quorum");
+    });
+}
+
 /// Raft waits one heartbeat interval for an append. Here, neither the backlog nor its largest entry arrives in that time.
 #[test]
 fn a_follower_catches_up_over_a_slow_link() {
