@@ -12,7 +12,7 @@ use blixard_api::model::DiskSpec;
 use orchestrator_node::agent::{StepError, images};
 use orchestrator_node::operations::{Fork, Task};
 use orchestrator_node::storage::{Storage as _, is_automatic};
-use orchestrator_state::{Role, Vm, VolumeChange};
+use orchestrator_state::{OperationKind, Role, Vm, VolumeChange};
 use serde_json::{from_value, json};
 
 use super::*;
@@ -382,6 +382,51 @@ fn a_rollback_that_races_the_deletion_of_its_snapshot_leaves_the_vm_able_to_star
             assert!(play.ask(want(key, Wanted::Deleted)).await);
         }
         assert_eq!(outcomes.len(), 2, "one of the two always came first");
+    });
+    assert_eq!(wrong, [""; 0]);
+}
+
+#[test]
+fn a_vm_that_is_deleted_during_a_fork_leaves_no_temporary_snapshot() {
+    let (wrong, _) = play_script(0, Planted::Nothing, async |play| {
+        play.set_up().await;
+        for (key, wanted) in [("running", Wanted::Running), ("stopped", Wanted::Stopped)] {
+            // This takes the snapshot `BASE`, which must stay.
+            let (vm, node) = prepare(play, Kind::DeleteSnapshot, key).await;
+            let (key, temporary) = (&vm.spec.name, "temporary".to_owned());
+            let disks = Vec::from_iter(vm.existing_disks().cloned());
+            let cluster = play.nodes[&node].cluster.clone().unwrap();
+            let mut recorder = play.nodes[&node].operations.recorder(&cluster);
+            let kind = OperationKind::TemporarySnapshot {
+                vm: key.clone(),
+                name: temporary.clone(),
+                volumes: disks.iter().cloned().map(Into::into).collect(),
+            };
+            recorder.begin(kind).await.unwrap();
+            let task = Task::Snapshot {
+                name: temporary,
+                with_memory: false,
+            };
+            run(play, node, key, task).await;
+            assert!(
+                play.ask(Command::Volume(VolumeChange::Keep {
+                    name: disks[1].clone()
+                }))
+                .await
+            );
+            for wanted in [wanted, Wanted::Deleted] {
+                assert!(play.ask(want(key.clone(), wanted)).await);
+                play.wait(60, &[]).await;
+            }
+            assert!(!state(play).await.vms.contains_key(key));
+            drop(recorder);
+            let state = settle(play).await;
+            assert!(state.archive.has_backup(BASE) && !state.archive.has_backup("temporary"));
+            let store = play.stage.inventory();
+            for disk in &disks {
+                assert_eq!(store[disk], [BASE], "{disk}");
+            }
+        }
     });
     assert_eq!(wrong, [""; 0]);
 }

@@ -309,13 +309,26 @@ impl State {
             .try_for_each(|it| self.check_volume_unreserved(&it.name))
     }
 
-    /// Whether the recovery of an operation would delete this snapshot of the VM.
+    /// The snapshots of the VM that the recovery of an operation would delete, each with its volumes.
+    pub fn provisional_snapshots<'a>(
+        &'a self,
+        key: &'a Name,
+    ) -> impl Iterator<Item = (&'a str, &'a [ExportName])> {
+        self.operations
+            .values()
+            .filter_map(move |it| match &it.kind {
+                OperationKind::Snapshot { vm, name, volumes }
+                | OperationKind::TemporarySnapshot { vm, name, volumes }
+                    if vm == key =>
+                {
+                    Some((name.as_str(), volumes.as_slice()))
+                }
+                _ => None,
+            })
+    }
+
     pub fn is_snapshot_provisional(&self, key: &Name, snapshot: &str) -> bool {
-        self.operations.values().any(|it| match &it.kind {
-            OperationKind::Snapshot { vm, name, .. }
-            | OperationKind::TemporarySnapshot { vm, name, .. } => vm == key && name == snapshot,
-            _ => false,
-        })
+        self.provisional_snapshots(key).any(|it| it.0 == snapshot)
     }
 
     /// Refuses a snapshot that the recovery of an operation would delete.

@@ -262,6 +262,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             .cluster
             .known()
             .look(|state| (state.schema >= 10, state.has_trash()));
+        self.delete_provisional_snapshots(vm).await?;
         for disk in vm.kept_disks().filter(|it| vm.made.contains(it)) {
             self.disks.release(disk).await?;
         }

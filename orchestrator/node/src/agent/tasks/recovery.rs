@@ -215,7 +215,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     _ => Ok(()),
                 }
             }
-            // The snapshots go with the VM's disks.
+            // The VM's deletion has removed the snapshots.
             (_, None) => Ok(()),
         }
     }
@@ -313,6 +313,33 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 |it| it.generation,
             );
             self.discard_memory(vm, generation).await?;
+        }
+        Ok(())
+    }
+
+    /// For a VM that is being deleted. Its disks outlive it as volumes or in the trash, where no recovery reaches them.
+    pub(in crate::agent) async fn delete_provisional_snapshots(
+        &self,
+        vm: &Vm,
+    ) -> Result<(), StepError> {
+        let mut due = Vec::new();
+        self.cluster.known().look(|state| {
+            for (name, volumes) in state.provisional_snapshots(&vm.spec.name) {
+                let disks = vm
+                    .existing_disks()
+                    .filter(|disk| volumes.iter().any(|it| **it == **disk));
+                due.extend(disks.map(|disk| (disk, name.to_owned())));
+            }
+        });
+        for (disk, name) in due {
+            match self.snapshots().remove_if_present(disk, &name).await {
+                Err(error) if !error.is_transient() => {
+                    let what =
+                        format!("disk `{disk}` keeps the unfinished snapshot `{name}`: {error}");
+                    self.cluster.warn(&vm.spec.name, what).await;
+                }
+                removed => removed?,
+            }
         }
         Ok(())
     }
