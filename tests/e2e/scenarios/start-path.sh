@@ -18,6 +18,8 @@ spare_volumes() {
 }
 # No start waits for the backup of the cluster state, or for a node's checks of the store.
 TRACED='!/cluster.!/probe.'
+# Background tasks read the boot object and the hot set of each volume that is opened. A warm start does not wait for them.
+PREFETCH='!/boot/!/hint/'
 # Prints a filter that leaves out the existing sandboxes and spares, which record their boot objects in the background.
 other_sandboxes() { glidefs_of 1 export list --all --json | jq -j '.[].name | select(test("^s[0-9a-f]{24}$")) | "!" + .'; }
 is_quiet() { json_matches '.requests == 0' s3_trace "$TRACED" sleep 3; }
@@ -58,7 +60,7 @@ check_sandbox() {
     prints 3 spares 1
     shows 'blixard_sandbox_spare_requests_total{result="hit"} 1' metrics
     shows 'blixard_start_phase_seconds_count{kind="sandbox",phase="guest"} 2' metrics
-    waits_for 'a sandbox without a spare' 12 sdk first_command minimal keep with-key
+    TRACED+=$PREFETCH waits_for 'a sandbox without a spare' 10 sdk first_command minimal keep with-key
     kill_sandboxes
 }
 
@@ -87,8 +89,7 @@ check_resume() {
     eventually prints '' find store/nbd -regextype egrep -regex '.*(/function\.[^/]*|\.kernel|\.initrd)/pins/[^.].*'
     for round in first second; do
         blixard vm suspend idle
-        # Background tasks read the boot object and the hot set of each volume that is opened.
-        TRACED+='!/boot/!/hint/' waits_for "a $round resume on the same node" 3 respond idle
+        TRACED+=$PREFETCH waits_for "a $round resume on the same node" 3 respond idle
     done
     blixard vm delete idle --purge
 }
