@@ -325,6 +325,8 @@ check_failover() {
     node 1 'echo newer >/pods/moved/file'
     leave 1 moved
     ip link set tap2 master lan
+    # An ARP lookup that began during the outage can still fail a new connection.
+    eventually node 2 true
     signal 2 KILL server
     # This read waits for a connection, unlike the writer's requests, which are in flight.
     # shellcheck disable=SC2016 # The node expands this.
