@@ -324,10 +324,13 @@ check_failover() {
     has_records <(node 1 'cat /pods/moved/records') "$records"
     node 1 'echo newer >/pods/moved/file'
     leave 1 moved
+    # The server must die before it learns that it is fenced, or it would fail the writer's requests itself.
+    cut_store 2
     ip link set tap2 master lan
     # An ARP lookup that began during the outage can still fail a new connection.
     eventually node 2 true
     signal 2 KILL server
+    restore_store
     # This read waits for a connection, unlike the writer's requests, which are in flight.
     # shellcheck disable=SC2016 # The node expands this.
     node 2 'sleep 1; dd if=$(grep " /pods/moved " /proc/mounts | cut -d" " -f1) of=/dev/null bs=4096 count=1 iflag=direct >/run/reader 2>&1 &'

@@ -5,10 +5,6 @@
 # On a busy host the default timeouts cause elections.
 NODE_CONFIG='raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 3000 }'
 
-# cut_store [N]: node N, or every node, cannot reach the S3 endpoint.
-cut_store() { nft "table ip outage { chain in { type filter hook input priority 0; ${1:+ip saddr 192.0.2.$1} tcp dport 9000 drop; }; }"; }
-restore_store() { nft delete table ip outage; }
-
 # power_off N...: the links go first, so that no node sees another's connections close.
 power_off() {
     local node

@@ -18,6 +18,10 @@ start_s3() {
     export STORE_URL=$BUCKET/store
 }
 
+# cut_store [N]: node N, or every node, cannot reach the S3 endpoint.
+cut_store() { nft "table ip outage { chain in { type filter hook input priority 0; ${1:+ip saddr 192.0.2.$1} tcp dport 9000 drop; }; }"; }
+restore_store() { nft delete table ip outage; }
+
 # s3_set NAME=NUMBER: changes an option of the running endpoint. `Faults` in tests/harness/src/s3.rs lists them.
 s3_set() { curl -fsS -X POST "$S3_ENDPOINT/test-control/faults?$1" >/dev/null; }
 
