@@ -34,7 +34,9 @@ use super::Export;
 use super::context::ShardContext;
 use crate::control::{DurabilityLevel, DurabilityStatus};
 pub(crate) use takeover::check_journal;
-pub(super) use takeover::{check_access, is_log_behind, recover, store_session};
+pub(super) use takeover::{
+    check_access, has_session_changed, is_log_behind, recover, store_session,
+};
 
 /// Each replay holds one journal in memory. Further takeovers wait.
 pub(crate) const REPLAYS_MAX: usize = 2;

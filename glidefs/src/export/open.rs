@@ -461,12 +461,12 @@ impl<W: World> ShardContext<W> {
         records: &[Records],
         options: OpenOptions,
     ) -> Result<Attempted<W>, ConnectError> {
-        let recovery = Box::pin(journal::check_access(
-            self,
-            members,
-            options.if_journal_lost,
-        ))
-        .await?;
+        let if_lost = options.if_journal_lost;
+        let recovery = Box::pin(journal::check_access(self, members, if_lost)).await;
+        if recovery.is_err() && Box::pin(journal::has_session_changed(self, members)).await {
+            return Ok(Attempted::Raced);
+        }
+        let recovery = recovery?;
         // All members share one nonce, by which the log recognizes them as a group.
         let nonce = journal::nonce(&self.world, self.journal.mode_of(members.volumes()));
         // The members share the log's flushes.

@@ -141,6 +141,26 @@ pub(in crate::export) async fn check_access<W: World>(
     }
 }
 
+/// Whether the store's roots name another session than `members` do. An owner deletes a session once its root has moved on.
+pub(in crate::export) async fn has_session_changed<W: World>(
+    context: &ShardContext<W>,
+    members: &Members<W>,
+) -> bool {
+    let sessions = |all: &[Volume<W>]| (session(all), store_session(all).map(|session| session.id));
+    let (before, name) = (sessions(members.volumes()), members.asked().root().name);
+    let now = async {
+        context
+            .lazy_bucket
+            .bucket()
+            .await?
+            .open_roots(&name, None)
+            .await
+    };
+    Box::pin(now)
+        .await
+        .is_ok_and(|now| sessions(now.volumes()) != before)
+}
+
 /// Returns whether the root names a journal, for its owner. Fails if that journal could not be replayed.
 pub(crate) async fn check_journal<W: World>(
     context: &ShardContext<W>,

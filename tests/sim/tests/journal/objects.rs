@@ -145,6 +145,31 @@ fn a_takeover_overtakes_a_writer_that_never_pauses() {
 }
 
 #[test]
+fn a_takeover_succeeds_if_the_owner_deletes_its_journal_meanwhile() {
+    for (seed, reads) in (0..4).flat_map(|seed| (1..=3).map(move |reads| (seed, reads))) {
+        simulate(seed, async move |sim, _| {
+            let next = node(&sim, "next").await;
+            let (owner, _data) = journaling(&sim).await;
+            let paused_at = sim.store_stats().gets + reads;
+            let drain = async {
+                while sim.store_stats().gets < paused_at {
+                    sim.sleep(Duration::from_micros(10)).await;
+                }
+                sim.pause(next.host);
+                let request = |reply| Request::Drain("data".to_owned(), reply);
+                // It fails if the takeover has come first.
+                drop(owner.control.ask(request).await);
+                sim.sleep(SECOND).await;
+                sim.resume(next.host);
+            };
+            let (taken, ()) = Box::pin(futures_util::future::join(next.take_over(1), drain)).await;
+            taken.unwrap();
+            assert_eq!(first_byte(&next).await, 2);
+        });
+    }
+}
+
+#[test]
 fn a_takeover_without_the_whole_journal_needs_consent() {
     for damage in ["no url", "emptied", "flipped", "gap", "long gap"] {
         simulate(2, async move |sim, _| {
