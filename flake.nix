@@ -1,8 +1,8 @@
 {
   description = "GlideFS and Blixard: block devices in S3, and a cluster that runs VMs on them";
 
-  # nixos-unstable of 2026-08-02. The revision is here because the repository has no flake.lock.
-  inputs.nixpkgs.url = "github:NixOS/nixpkgs/643809054d65fdd466a63e3155b8c498cb483c04";
+  # nixos-unstable of 2026-12-31. The revision is here because the repository has no flake.lock.
+  inputs.nixpkgs.url = "github:NixOS/nixpkgs/11059ad89cac3bcc4be50a035eeceb52e0545eec";
   # Only the check `flake-vm` uses it. As plain source, it adds none of its own inputs to a user's lock file.
   inputs.microvm = { url = "github:microvm-nix/microvm.nix/71beea0076cd46dafcee97a5a2e7d00cbba5bd2f"; flake = false; };
 
@@ -33,7 +33,9 @@
       };
 
       devShells.${system}.default = pkgs.mkShell {
-        packages = packages.blixard.tools ++ (with pkgs; [ cargo clippy fio jq libnbd rustc rustfmt shellcheck ]);
+        packages = packages.blixard.tools
+          ++ (with import ./nix/packages/rust.nix pkgs; [ cargo clippy rustc rustfmt ])
+          ++ (with pkgs; [ fio jq libnbd nodejs_26 shellcheck ]);
         BLIXARD_GUEST_KERNEL = packages.blixard.guestKernel;
       };
 

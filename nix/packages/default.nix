@@ -10,7 +10,7 @@ let
     fileset = lib.fileset.unions (map (name: ../.. + "/${builtins.replaceStrings [ "/*" ] [ "" ] name}") (workspace.members ++ [ "Cargo.toml" "Cargo.lock" ]));
   };
 
-  buildCrates = rustPlatform: crates: attributes: rustPlatform.buildRustPackage ({
+  buildCrates = packageSet: crates: attributes: (import ./rust.nix packageSet).rustPlatform.buildRustPackage ({
     inherit src;
     inherit (workspace.package) version;
     cargoLock.lockFile = ../../Cargo.lock;
@@ -49,9 +49,9 @@ let
 in
 rec {
   # Not wrapped: `glidefs upgrade` executes argv[0] again.
-  glidefs = buildCrates pkgs.rustPlatform [ "glidefs" ] { pname = "glidefs"; };
+  glidefs = buildCrates pkgs [ "glidefs" ] { pname = "glidefs"; };
 
-  blixard-guest = buildCrates pkgs.pkgsStatic.rustPlatform [ "blixard-guest" ] { pname = "blixard-guest"; };
+  blixard-guest = buildCrates pkgs.pkgsStatic [ "blixard-guest" ] { pname = "blixard-guest"; };
 
   blixard =
     let
@@ -72,7 +72,7 @@ rec {
         blixardd = [ "--suffix" "PATH" ":" (lib.makeBinPath ([ glidefs ] ++ daemonTools)) ];
       };
     in
-    buildCrates pkgs.rustPlatform [ "blixard" "orchestrator" ] {
+    buildCrates pkgs [ "blixard" "orchestrator" ] {
       pname = "blixard";
       nativeBuildInputs = [ pkgs.makeWrapper ];
       postInstall = ''

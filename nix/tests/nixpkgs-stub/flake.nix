@@ -10,9 +10,9 @@
         text = builtins.toJSON arguments;
       };
       tools = [
-        "bash" "bashInteractive" "cacert" "cargo" "ceph" "clippy" "coreutils" "curl" "diffutils" "e2fsprogs" "findutils" "fio" "gitMinimal" "gzip"
-        "gnugrep" "gnused" "gnutar" "iproute2" "jq" "kmod" "libnbd" "lz4" "makeWrapper" "ncurses" "nftables" "nix" "openssh" "procps" "rustc"
-        "rustfmt" "shellcheck" "skopeo" "slirp4netns" "systemd" "umoci" "util-linux" "virtiofsd" "xz" "zlib" "zstd"
+        "bash" "bashInteractive" "cacert" "ceph" "coreutils" "curl" "diffutils" "e2fsprogs" "findutils" "fio" "gitMinimal" "gzip"
+        "gnugrep" "gnused" "gnutar" "iproute2" "jq" "kmod" "libnbd" "lz4" "makeWrapper" "ncurses" "nftables" "nix" "nodejs_26" "openssh" "procps"
+        "shellcheck" "skopeo" "slirp4netns" "systemd" "umoci" "util-linux" "virtiofsd" "xz" "zlib" "zstd"
       ];
       # `prefix` maps the attribute path of a package to its directory.
       withPrefix = prefix:
@@ -32,7 +32,15 @@
             linkFarm = name: links: if links ? "bin/busybox" then dirOf (dirOf links."bin/busybox") else fake name links;
             mkShell = fake "shell";
             runCommand = name: environment: script: fake name [ environment script ];
-            rustPlatform.buildRustPackage = package: fake package.pname package // package.passthru or { };
+            # As in the pinned nixpkgs, the default Rust is too old.
+            rustPackages.rustc.version = "1.99.1";
+            rust_1_100.packages.stable = {
+              cargo = prefix "cargo";
+              clippy = prefix "clippy";
+              rustc = { outPath = prefix "rustc"; version = "1.100.0"; };
+              rustfmt = prefix "rustfmt";
+              rustPlatform.buildRustPackage = package: fake package.pname package // package.passthru or { };
+            };
             testers.runNixOSTest = test: fake test.name test.testScript;
             writeText = builtins.toFile;
             writeShellScript = builtins.toFile;

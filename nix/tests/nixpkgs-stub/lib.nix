@@ -61,6 +61,7 @@ let
     escapeShellArgs = list: toString (map escapeShellArg list);
     fileset = { toSource = set: set.fileset; unions = map baseNameOf; };
     filterAttrs = keep: set: removeAttrs set (filter (key: !keep key set.${key}) (attrNames set));
+    findFirst = matches: default: list: head (filter matches list ++ [ default ]);
     getAttrFromPath = path: set: foldl' (it: key: it.${key}) set path;
     getBin = package: package.bin or package;
     getLib = package: package.lib or package;
@@ -79,6 +80,7 @@ let
     subtractLists = unwanted: filter (it: !elem it unwanted);
     toList = value: if isList value then value else [ value ];
     unique = foldl' (seen: it: seen ++ optional (!elem it seen) it) [ ];
+    versionAtLeast = version: minimum: compareVersions version minimum >= 0;
   };
 in
 lib
