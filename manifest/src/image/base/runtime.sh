@@ -1,9 +1,10 @@
 # shellcheck shell=bash
 # Sourced by build.sh: adds a function runtime to $ROOT, from the programs on PATH and their closures.
 
-PYTHON_PACKAGES=(awslambdaric==3.1.1 simplejson==4.3.0 snapshot-restore-py==1.0.0)
+# A range, because the newest awslambdaric needs Python 3.10 and a directory of wheels may have an earlier one.
+PYTHON_PACKAGES=('awslambdaric>=3.1.1,<=4.2.3' simplejson==4.3.0 snapshot-restore-py==1.0.0)
 # Lambda's Python has these. An index or a directory of wheels may lack them.
-AWS_SDK_PACKAGES=(boto3==1.45.11 botocore==1.45.11 jmespath==1.1.0 python-dateutil==4.0.0 s3transfer==0.19.5 urllib3==2.8.1)
+AWS_SDK_PACKAGES=(boto3==1.45.14 botocore==1.45.14 jmespath==1.1.0 python-dateutil==4.0.0 s3transfer==0.19.6 urllib3==2.8.1)
 CA_BUNDLE=/etc/ssl/certs/ca-certificates.crt
 
 # provided|python|nodejs|nix|sandbox
