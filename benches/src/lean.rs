@@ -136,9 +136,11 @@ pub fn serve(identity: Option<&Identity>, keep: Keep) -> Result<()> {
 fn server_config(identity: &Identity) -> Result<Arc<ServerConfig>> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_file_iter(&identity.certificate)?.collect();
     let key = PrivateKeyDer::from_pem_file(&identity.key)?;
-    let config = ServerConfig::builder()
-        .with_no_client_auth()
-        .with_single_cert(chain?, key)?;
+    let config =
+        ServerConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(chain?, key)?;
     Ok(Arc::new(config))
 }
 

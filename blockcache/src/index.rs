@@ -65,7 +65,7 @@ pub(crate) enum Found {
 }
 
 /// Runs in address order. Most reads find one, which needs no allocation.
-pub(crate) type Runs = SmallVec<[(PageRange, Found); 1]>;
+pub(crate) type Runs = SmallVec<(PageRange, Found), 1>;
 
 #[derive(Clone, Copy, Debug)]
 struct ZeroedAt(Seq);

@@ -16,7 +16,7 @@ impl fmt::Display for Id {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
         // One `write_str` call, because IDs are formatted constantly for object keys and JSON.
         let mut text = [0; 32];
-        for (two, byte) in text.chunks_exact_mut(2).zip(self.0) {
+        for (two, byte) in text.as_chunks_mut::<2>().0.iter_mut().zip(self.0) {
             two[0] = DIGITS[usize::from(byte >> 4)];
             two[1] = DIGITS[usize::from(byte & 15)];
         }

@@ -245,7 +245,7 @@ async fn step(
 
 fn stamped(stamp: u64, bytes: usize) -> Vec<u8> {
     let mut data = vec![0; bytes];
-    for (n, sector) in data.chunks_exact_mut(SECTOR).enumerate() {
+    for (n, sector) in data.as_chunks_mut::<SECTOR>().0.iter_mut().enumerate() {
         sector[..8].copy_from_slice(&stamp.to_le_bytes());
         sector[8..16].copy_from_slice(&(n as u64).to_le_bytes());
     }
@@ -424,7 +424,7 @@ async fn check_recovered(volume: &CacheVolume<SimWorld>, model: &Rc<RefCell<Mode
     let expected = match torn {
         Some((_, (at, data))) if last > model.borrow().answered => {
             let mut expected = expected;
-            for (n, _) in data.chunks_exact(SECTOR).enumerate() {
+            for (n, _) in data.as_chunks::<SECTOR>().0.iter().enumerate() {
                 let bytes = at + n * SECTOR..at + (n + 1) * SECTOR;
                 expected[bytes.clone()].copy_from_slice(&seen[bytes]);
             }

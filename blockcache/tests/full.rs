@@ -178,8 +178,8 @@ fn a_cut_that_is_taken_again_is_the_same_and_holds_nobody_up_meanwhile() {
         let mut out = vec![0; 20 * PAGE];
         let missing = again.read(PageRange::new(0, 20), &mut out).await;
         assert_eq!(missing.expect("readable"), vec![]);
-        for (number, bytes) in (0..).zip(out.chunks_exact(PAGE)) {
-            assert_eq!(bytes, page(number), "page {number}");
+        for (number, bytes) in (0..).zip(out.as_chunks::<PAGE>().0) {
+            assert_eq!(bytes[..], page(number), "page {number}");
         }
     });
     done.expect("nobody waits for ever").expect("lives");

@@ -200,7 +200,7 @@ async fn poll(
             },
         }
         // The progress of a migration is not in the cluster's state, so a long poll would miss it.
-        after = Some(vm.changed).filter(|_| !is_migrating);
+        after = (!is_migrating).then_some(vm.changed);
         if is_migrating {
             tokio::time::sleep(LOOK_EVERY / 3).await;
         }

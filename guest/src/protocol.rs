@@ -138,18 +138,15 @@ pub struct TerminalSize {
 impl Frame {
     /// The leading zero ends any frame that was cut off.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes =
-            postcard::to_stdvec_cobs(self).expect("a frame has only serializable fields");
-        bytes.insert(0, 0);
-        bytes
+        let plain = postcard::to_vec(self).expect("a frame has only serializable fields");
+        [&[0], &cobs::encode_vec(&plain)[..], &[0]].concat()
     }
 
     /// Returns `None` for an empty, damaged or unknown frame.
     pub fn decode(bytes: &mut [u8]) -> Option<Self> {
-        match bytes {
-            [_, .., 0] => postcard::from_bytes_cobs(bytes).ok(),
-            _ => None,
-        }
+        let [_, .., 0] = bytes else { return None };
+        let len = cobs::decode_in_place(bytes).ok()?;
+        postcard::from_bytes(&bytes[..len]).ok()
     }
 }
 

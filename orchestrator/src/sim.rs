@@ -524,7 +524,7 @@ fn register(value: u64) -> VmSpec {
 /// Writes and reads the register as a client of this node.
 async fn use_api(cluster: &Cluster, stage: &Stage, reads_old: bool) {
     let name = register(0).name;
-    for turn in cluster.me.0.. {
+    for turn in cluster.me.0..u64::MAX {
         sleep(Duration::from_millis(700 + 90 * cluster.me.0)).await;
         cluster.known().look(|state| {
             let lost = state.nodes.iter().filter(|(_, it)| it.is_lost);
@@ -645,7 +645,7 @@ fn play_script(
         let mut play = Play::new(seed, planted);
         let (stage, net) = (play.stage.clone(), play.net.clone());
         let writing = tokio::task::spawn_local(async move {
-            for tick in 0_u64.. {
+            for tick in 0..u64::MAX {
                 stage.tick();
                 stage.absences(|all| net.absent().into_iter().for_each(|it| all.observe(it)));
                 if tick % 10 == 0 {

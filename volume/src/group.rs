@@ -150,7 +150,7 @@ impl Group {
 
     fn body(&self) -> Vec<u8> {
         let (mut body, format) = (
-            postcard::to_stdvec(self).expect("plain data always encodes"),
+            postcard::to_vec(self).expect("plain data always encodes"),
             self.format(),
         );
         self.roots()

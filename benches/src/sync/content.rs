@@ -40,7 +40,7 @@ impl Pages {
 
     /// Fills whole pages.
     pub(crate) fn fill(&mut self, out: &mut [u8]) {
-        for page in out.chunks_exact_mut(PAGE_BYTES) {
+        for page in out.as_chunks_mut::<PAGE_BYTES>().0 {
             match self.content {
                 Content::Noise => self.noise(page),
                 Content::Rows => self.rows(page),
@@ -49,7 +49,7 @@ impl Pages {
     }
 
     fn noise(&mut self, out: &mut [u8]) {
-        for word in out.chunks_exact_mut(8) {
+        for word in out.as_chunks_mut::<8>().0 {
             word.copy_from_slice(&self.filler.next_word().to_le_bytes());
         }
     }
@@ -57,7 +57,7 @@ impl Pages {
     fn rows(&mut self, page: &mut [u8]) {
         let (rows, free) = page.split_at_mut(PAGE_BYTES - FREE_BYTES);
         free.fill(0);
-        for row in rows.chunks_exact_mut(ROW_BYTES) {
+        for row in rows.as_chunks_mut::<ROW_BYTES>().0 {
             let (head, rest) = row.split_at_mut(16);
             let (hash, text) = rest.split_at_mut(HASH_WORDS * 8);
             self.row += 1;
@@ -65,7 +65,7 @@ impl Pages {
             head[8..].copy_from_slice(&(self.row * 977 + 1_700_000_000_000).to_be_bytes());
             self.noise(hash);
             let mut chance = self.filler.next_word();
-            for word in text.chunks_exact_mut(8) {
+            for word in text.as_chunks_mut::<8>().0 {
                 let chosen = usize::try_from(chance % 8).expect("below eight");
                 word.copy_from_slice(WORDS[chosen]);
                 chance /= 8;

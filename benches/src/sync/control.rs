@@ -49,7 +49,7 @@ pub(crate) struct Plain {
 pub(crate) fn put_plainly(endpoint: &Endpoint, prefix: &str, load: Load) -> Result<Plain> {
     let mut body = vec![0; load.object_bytes / 8 * 8];
     let mut filler = test_harness::pages::Filler::new(1);
-    for word in body.chunks_exact_mut(8) {
+    for word in body.as_chunks_mut::<8>().0 {
         word.copy_from_slice(&filler.next_word().to_le_bytes());
     }
     let body = Bytes::from(body);

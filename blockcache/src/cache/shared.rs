@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use world::{DiskError, World};
 
 use super::Shared;
@@ -29,7 +29,7 @@ pub(super) enum Look {
 /// Keeps chunks from being reused while bytes are read from them.
 pub(super) struct Pins<W: World> {
     shared: Rc<Shared<W>>,
-    chunks: SmallVec<[u32; 4]>,
+    chunks: SmallVec<u32, 4>,
 }
 
 impl<W: World> Pins<W> {
@@ -37,7 +37,7 @@ impl<W: World> Pins<W> {
         shared.log.borrow_mut().chunk_mut(chunk).pins += 1;
         Self {
             shared: Rc::clone(shared),
-            chunks: smallvec![chunk],
+            chunks: SmallVec::from([chunk]),
         }
     }
 }
@@ -274,7 +274,7 @@ impl<W: World> Shared<W> {
         let (mut log, is_used) = (self.log.borrow_mut(), reading == Reading::ForClient);
         let runs = match log.volumes.get(&id) {
             Some(volume) => volume.index.lookup(pages, volume.state.published),
-            None => smallvec![(pages, Found::Absent)],
+            None => SmallVec::from([(pages, Found::Absent)]),
         };
         let mut chunks = SmallVec::new();
         let mut staged = false;

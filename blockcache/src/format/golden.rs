@@ -33,7 +33,7 @@ fn write() -> Record {
     Record::Write {
         stamp: stamp(),
         start: PageNo(0x1122),
-        crcs: Crcs::from_slice(&[0xdead_beef, 0xcafe_f00d]),
+        crcs: Crcs::from([0xdead_beef, 0xcafe_f00d]),
     }
 }
 
@@ -64,7 +64,7 @@ fn records_have_these_bytes() {
     };
     let fill = Record::Fill {
         key,
-        crcs: Crcs::from_slice(&[1]),
+        crcs: Crcs::from([1]),
     };
     let bytes = format!("01{STAMP}221100000000000002000000efbeadde0df0feca");
     assert_eq!(descriptor(&write()), bytes);
@@ -96,7 +96,7 @@ fn a_copy_is_a_write_with_seq_0() {
             ..stamp()
         },
         start: PageNo(0x1122),
-        crcs: Crcs::from_slice(&[0xdead_beef]),
+        crcs: Crcs::from([0xdead_beef]),
     };
     let stamp = format!("{}02010000000000000000000000000000", "aa".repeat(16));
     let bytes = format!("01{stamp}221100000000000001000000efbeadde");

@@ -106,7 +106,7 @@ const _: () = assert!(
 );
 
 /// Checksums of a record's data pages. Inline for short records, because recovery reads millions of them.
-pub(crate) type Crcs = SmallVec<[u32; 4]>;
+pub(crate) type Crcs = SmallVec<u32, 4>;
 
 /// Identifies a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -597,7 +597,7 @@ mod tests {
             Record::Write {
                 stamp,
                 start: PageNo(5),
-                crcs: Crcs::from_slice(&[1, 2, 3]),
+                crcs: Crcs::from([1, 2, 3]),
             },
             Record::Partial {
                 stamp,
@@ -641,7 +641,7 @@ mod tests {
                     object: Id([4; 16]),
                     frame: 2,
                 },
-                crcs: Crcs::from_slice(&[5]),
+                crcs: Crcs::from([5]),
             },
             Record::Moved(Box::new(Record::Partial {
                 stamp,

@@ -78,7 +78,7 @@ pub(crate) struct Report {
 impl Located {
     pub(crate) fn has_checksums_of(&self, pages: &[u8]) -> bool {
         let skip = usize::try_from(self.at.0 - self.chunk.first.0).expect("in one chunk");
-        let mut pages = (skip..).zip(pages.chunks_exact(PAGE));
+        let mut pages = (skip..).zip(pages.as_chunks::<PAGE>().0);
         pages.all(|(page, bytes)| self.chunk.crcs.get(page) == Some(&page_crc(bytes)))
     }
 

@@ -82,7 +82,7 @@ pub(crate) struct FillAt {
 /// A group's key: the object ID, as integers for fast comparison, and the high bits of the frame number.
 type Name = (u64, u64, u32);
 /// Sorted by frame number, and never empty.
-type Group = SmallVec<[Entry; 2]>;
+type Group = SmallVec<Entry, 2>;
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {

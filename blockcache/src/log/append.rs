@@ -79,7 +79,12 @@ impl Log {
         let wanted = (data.len() / PAGE) as u64;
         let pages = self.make_room(49, 4, wanted.min(RECORD_PAGES_MAX));
         let data = &data[..usize::try_from(pages).expect("at most 256") * PAGE];
-        let crcs = data.chunks_exact(PAGE).map(page_crc).collect();
+        let crcs = data
+            .as_chunks::<PAGE>()
+            .0
+            .iter()
+            .map(|page| page_crc(page))
+            .collect();
         let (at, log_pages) = self.place_lent(&Record::Write { stamp, start, crcs }, data, owner);
         (PageRange::new(start.0, start.0 + pages), at, log_pages)
     }

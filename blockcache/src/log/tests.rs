@@ -220,7 +220,7 @@ fn move_all(log: &mut Log) {
         };
         let (again, pages) = match record.what() {
             Written::Pages { pages, .. } => {
-                let (start, crcs) = (pages.start, Crcs::from_slice(&[0]));
+                let (start, crcs) = (pages.start, Crcs::from([0]));
                 (Record::Write { stamp, start, crcs }, 1)
             }
             Written::Sectors { page, overlay } => {

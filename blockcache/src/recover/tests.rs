@@ -78,7 +78,7 @@ impl Paper {
                     (record, 1)
                 }
                 1 => {
-                    let (start, crcs) = (PageNo(page), Crcs::from_slice(&[0, 0]));
+                    let (start, crcs) = (PageNo(page), Crcs::from([0, 0]));
                     (Record::Write { stamp, start, crcs }, 2)
                 }
                 _ => {
@@ -304,7 +304,7 @@ fn in_a_row(forks: Vec<PendingFork>) -> Log {
             epoch: Epoch(1),
             seq: Seq(seq),
         };
-        let (start, crcs) = (PageNo(page), Crcs::from_slice(&[0]));
+        let (start, crcs) = (PageNo(page), Crcs::from([0]));
         Record::Write { stamp, start, crcs }
     };
     let records = [

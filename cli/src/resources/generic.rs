@@ -111,7 +111,9 @@ pub(crate) async fn describe(context: &Context, words: &[String]) -> Ended {
     print_status(
         context,
         kind.get(context, name).await?,
-        Some(name).filter(|_| [FUNCTION, DEPLOYMENT, INGRESS].contains(&kind)),
+        [FUNCTION, DEPLOYMENT, INGRESS]
+            .contains(&kind)
+            .then_some(name),
     )
     .await
 }

@@ -53,7 +53,10 @@ impl Remote {
     }
 
     pub(super) fn tls_config(&self) -> Result<Arc<ClientConfig>, Failure> {
-        let builder = ClientConfig::builder();
+        let provider = rustls::crypto::aws_lc_rs::default_provider();
+        let builder = ClientConfig::builder_with_provider(provider.into())
+            .with_safe_default_protocol_versions()
+            .expect("the provider supports them");
         let builder = match (&self.certificate_file, &self.ca_file) {
             (Some(file), _) => {
                 let pinned = Pinned(

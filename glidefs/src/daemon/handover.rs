@@ -129,7 +129,7 @@ impl Baton {
 impl Note {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = FORMAT.to_le_bytes().to_vec();
-        bytes.extend(postcard::to_stdvec(self).expect("plain data always encodes"));
+        bytes.extend(postcard::to_vec(self).expect("plain data always encodes"));
         bytes
     }
 

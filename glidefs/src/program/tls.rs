@@ -81,15 +81,20 @@ impl Acceptor {
 }
 
 fn server_config(settings: &TlsSettings) -> Result<Arc<ServerConfig>, Failure> {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = match &settings.client_ca_file {
-        Some(file) => WebPkiClientVerifier::builder(Arc::new(roots(file)?))
-            .build()
-            .map_err(|error| invalid(file, &error))?,
+        Some(file) => {
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots(file)?), provider.clone())
+                .build()
+                .map_err(|error| invalid(file, &error))?
+        }
         None => WebPkiClientVerifier::no_client_auth(),
     };
     let key: PrivateKeyDer<'_> =
         read_pem(&settings.key_file, "unencrypted private key")?.swap_remove(0);
-    let config = ServerConfig::builder()
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports them")
         .with_client_cert_verifier(verifier)
         .with_single_cert(certificates(&settings.certificate_file)?, key);
     let mut config = config.map_err(|error| {

@@ -48,10 +48,12 @@ pub(super) fn find(ram_bytes: u64, range_bytes: u64, count: usize) -> io::Result
         0,
     );
     while let len @ 1.. = (&file).take(pages * FLAGS_BYTES).read_to_end(&mut flags)? as u64 {
-        ranges.insert(
-            end,
-            classify(flags.as_chunks().0.iter().copied().map(u64::from_ne_bytes)),
-        );
+        #[expect(
+            clippy::host_endian_bytes,
+            reason = "the kernel writes its own byte order"
+        )]
+        let pages = flags.as_chunks().0.iter().copied().map(u64::from_ne_bytes);
+        ranges.insert(end, classify(pages));
         end += len / FLAGS_BYTES * PAGE_BYTES;
         flags.clear();
     }

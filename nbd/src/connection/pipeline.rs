@@ -253,7 +253,8 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         let mut is_heard = true;
         while let Some(mut batch) = self.gather().await {
             if is_heard {
-                let mut parts = SmallVec::<[_; 2 * REQUESTS_KEPT]>::with_capacity(2 * batch.len());
+                let mut parts =
+                    SmallVec::<_, { 2 * REQUESTS_KEPT }>::with_capacity(2 * batch.len());
                 for reply in &batch {
                     parts.push(IoSlice::new(reply.head()));
                     if !reply.body.is_empty() {

@@ -163,10 +163,6 @@ fn is_known(filesystem: Filesystem) -> Result<bool> {
     is_listed()
 }
 
-#[expect(
-    clippy::print_stderr,
-    reason = "a skipped test says so where the person who runs it looks"
-)]
 fn skipped(why: &str) -> bool {
     eprintln!("skipped: {why}");
     false

@@ -305,7 +305,7 @@ impl Model {
             "{} bytes are no whole pages",
             bytes.len()
         );
-        for (page, bytes) in (first..).zip(bytes.chunks_exact(PAGE_BYTES)) {
+        for (page, bytes) in (first..).zip(bytes.as_chunks::<PAGE_BYTES>().0) {
             let found = Stamp::number_in(VOLUME, page_no(page), bytes);
             let found = found.with_context(|| format!("page {page}"))?;
             let wanted = self.numbers.get(page).context("a page beyond the end")?;

@@ -386,7 +386,7 @@ fn use_api(cluster: &Cluster, nodes: usize) -> Result<Arc<Mutex<History>>> {
         let (history, socket) = (Arc::clone(&history), cluster.socket(node));
         // They end with this process: one may wait for an answer that does not come.
         std::thread::spawn(move || {
-            for turn in node.. {
+            for turn in node..usize::MAX {
                 std::thread::sleep(CLIENT_PAUSE);
                 let is_write = turn % 3 == 0;
                 let (number, value) = history.lock().expect("no panic").ask(is_write);

@@ -57,7 +57,6 @@ fn load(client: Client, (volume, row): (u64, u64), shared: &Shared) -> Result<Du
     Ok(longest)
 }
 
-#[expect(clippy::print_stdout, reason = "pauses are told, and never judged")]
 fn clients_stay(shards: usize) -> Result<()> {
     let site = Site::with(|settings| settings.shards = shards)?;
     let server = &site.server;

@@ -1,9 +1,5 @@
 //! Keeps the logs of a test's daemons, and fails the test if one of them panicked.
-#![expect(
-    clippy::disallowed_methods,
-    clippy::print_stderr,
-    reason = "logs are real files, and a test runner shows stderr only for a failure"
-)]
+#![expect(clippy::disallowed_methods, reason = "logs are real files")]
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io, thread};

@@ -19,10 +19,6 @@ pub struct NotHere(pub String);
 ///
 /// # Panics
 /// In CI, where a missing tool would be a test that silently tests nothing.
-#[expect(
-    clippy::print_stderr,
-    reason = "a skipped test says so where the person who runs it looks"
-)]
 pub fn are_here(tools: &[&str]) -> bool {
     let missing: Vec<&&str> = tools.iter().filter(|tool| !is_here(tool)).collect();
     if missing.is_empty() {

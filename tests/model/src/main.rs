@@ -36,7 +36,6 @@ struct Arguments {
     steps: bool,
 }
 
-#[expect(clippy::print_stdout, reason = "the tables are the result")]
 fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
     let seen = explored(&arguments)?;
@@ -114,7 +113,6 @@ fn model<S: Scene>(arguments: &Arguments, rules: Rules) -> Vec<Seen> {
     explored.collect()
 }
 
-#[expect(clippy::print_stderr, reason = "progress, for a person who waits")]
 fn progress(scene: &str, mistake: Option<&str>) {
     eprintln!(
         "{scene}{}",

@@ -136,7 +136,7 @@ impl Scene {
             Step::Write if state.written < self.writes => {
                 let number = it.sent.iter().position(|write| *write == 0)?;
                 it.sent[number] =
-                    Some(1 << state.written).filter(|_| number < it.confirmed + IN_FLIGHT_MAX)?;
+                    (number < it.confirmed + IN_FLIGHT_MAX).then_some(1 << state.written)?;
                 it.writes |= it.sent[number];
                 state.written += 1;
             }

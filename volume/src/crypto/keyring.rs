@@ -220,7 +220,7 @@ impl Keyring {
     }
 
     fn body(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data always encodes")
+        postcard::to_vec(self).expect("plain data always encodes")
     }
 
     /// A hash that uniquely identifies this version of the keyring.

@@ -70,7 +70,7 @@ impl Hint {
                 blocks.map(|(number, it)| (number - std::mem::replace(&mut before, number), it)),
             ),
         };
-        let plain = postcard::to_stdvec(&content).expect("plain data always encodes");
+        let plain = postcard::to_vec(&content).expect("plain data always encodes");
         let mut packed = Vec::new();
         let header = Header {
             salt,
@@ -78,7 +78,7 @@ impl Hint {
             plain_bytes: plain.len(),
         };
         let tag = keys.map(|keys| keys.hint(salt).sealing().seal(0, &[], &mut packed));
-        let mut body = postcard::to_stdvec(&header).expect("plain data always encodes");
+        let mut body = postcard::to_vec(&header).expect("plain data always encodes");
         body.extend(packed);
         body.extend(tag.into_iter().flatten());
         ENVELOPE.seal(FORMAT, &body, keys.map(|it| &it.root_mac))

@@ -65,7 +65,7 @@ impl Pin {
     }
 
     pub(crate) fn encode(&self, mac_key: Option<&Secret>) -> Vec<u8> {
-        let body = postcard::to_stdvec(self).expect("plain data always encodes");
+        let body = postcard::to_vec(self).expect("plain data always encodes");
         ENVELOPE.seal(FORMAT, &body, mac_key)
     }
 

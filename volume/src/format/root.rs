@@ -291,10 +291,10 @@ impl Root {
 
     pub(crate) fn encode(&self, mac_key: Option<&Secret>) -> Vec<u8> {
         self.assert_snapshots_are_stored();
-        let mut body = postcard::to_stdvec(self).expect("plain data always encodes");
+        let mut body = postcard::to_vec(self).expect("plain data always encodes");
         match (self.format(), self.durability) {
             (FORMAT_DURABILITY, Some(durability)) => {
-                body.extend(postcard::to_stdvec(&durability).expect("plain data always encodes"));
+                body.extend(postcard::to_vec(&durability).expect("plain data always encodes"));
             }
             (format, _) => self.encode_extension(format, &mut body),
         }
@@ -312,7 +312,7 @@ impl Root {
     /// Appends the fields that this format has after the body.
     pub(crate) fn encode_extension(&self, format: u16, body: &mut Vec<u8>) {
         if format >= FORMAT_DURABILITY {
-            body.extend(postcard::to_stdvec(&self.durability).expect("plain data always encodes"));
+            body.extend(postcard::to_vec(&self.durability).expect("plain data always encodes"));
         }
         if format >= FORMAT_INLINE {
             self.content.inline.encode(&self.content.tail, body);

@@ -295,7 +295,7 @@ impl Table {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data always encodes")
+        postcard::to_vec(self).expect("plain data always encodes")
     }
 
     /// Reads a chunk's table, which must lie between `first` and `next`.

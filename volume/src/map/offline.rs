@@ -285,7 +285,7 @@ fn key(id: BlobId) -> FillKey {
 }
 
 fn encode(value: &impl Serialize) -> Bytes {
-    let mut bytes = postcard::to_stdvec(value).expect("plain data always encodes");
+    let mut bytes = postcard::to_vec(value).expect("plain data always encodes");
     bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
     bytes.into()
 }

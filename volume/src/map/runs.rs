@@ -89,7 +89,7 @@ impl Run {
 
 impl MapIndex {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data always encodes")
+        postcard::to_vec(self).expect("plain data always encodes")
     }
 
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, &'static str> {

@@ -69,13 +69,13 @@ fn fnv(hash: u64, bytes: &[u8]) -> u64 {
 
 /// A 32-bit hash that distinguishes contents in the trace.
 pub(super) fn fingerprint(bytes: &[u8]) -> u64 {
-    let mut words = bytes.chunks_exact(8);
+    let (words, rest) = bytes.as_chunks();
     let mut hash = FNV_BASIS;
-    for word in words.by_ref() {
-        let word = u64::from_le_bytes(word.try_into().expect("chunks of eight bytes"));
+    for word in words {
+        let word = u64::from_le_bytes(*word);
         hash = (hash ^ word).wrapping_mul(FNV_PRIME).rotate_left(29);
     }
-    fnv(hash, words.remainder()) >> 32
+    fnv(hash, rest) >> 32
 }
 
 #[cfg(test)]

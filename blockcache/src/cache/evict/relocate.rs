@@ -79,7 +79,7 @@ impl<W: World> Shared<W> {
         let (mut buf, read) = self.file.read_at(at.0 * PAGE_BYTES, Buf::zeroed(len)).await;
         if read.is_err() {
             // Retry page by page: only some may be unreadable.
-            for (n, page) in buf.chunks_exact_mut(PAGE).enumerate() {
+            for (n, page) in buf.as_chunks_mut::<PAGE>().0.iter_mut().enumerate() {
                 let from = (at.0 + n as u64) * PAGE_BYTES;
                 match reader.read(from, PAGE).await {
                     Ok(read) => page.copy_from_slice(&read),
@@ -92,7 +92,7 @@ impl<W: World> Shared<W> {
         let first = usize::try_from(log.place_of(at).1).expect("within a chunk");
         let crcs = &log.chunk(source).crcs[first..];
         let mut lost = 0;
-        for (page, crc) in buf.chunks_exact_mut(PAGE).zip(crcs) {
+        for (page, crc) in buf.as_chunks_mut::<PAGE>().0.iter_mut().zip(crcs) {
             if page_crc(page) != *crc {
                 decay(page);
                 lost += 1;

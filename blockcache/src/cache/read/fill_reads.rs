@@ -143,7 +143,7 @@ impl<W: World> Cache<W> {
         out: &mut [u8],
     ) -> Vec<usize> {
         let mut steps = Steps::of(out.len());
-        let (mut lacking, mut waiting) = (Vec::new(), SmallVec::<[_; 1]>::new());
+        let (mut lacking, mut waiting) = (Vec::new(), SmallVec::<_, 1>::new());
         for (number, FillRead { key, pages, to }) in reads.enumerate() {
             let to = to..to + pages.len() * PAGE;
             steps.before(&self.shared.world, to.len()).await;

@@ -320,7 +320,12 @@ impl<W: World> Shared<W> {
         let (chunk, page) = (log.chunk_mut(open.chunk), open.next_page);
         let (mut descriptors, mut data_pages) = (Vec::new(), 0);
         for (key, data) in frames {
-            let crcs = data.chunks_exact(PAGE).map(page_crc).collect();
+            let crcs = data
+                .as_chunks::<PAGE>()
+                .0
+                .iter()
+                .map(|page| page_crc(page))
+                .collect();
             let record = Record::Fill { key: *key, crcs };
             record.encode(&mut descriptors);
             chunk.set_crcs(page + 1 + data_pages, record.crcs());

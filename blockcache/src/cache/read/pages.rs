@@ -92,7 +92,7 @@ impl<W: World> Shared<W> {
         mut out: &mut [u8],
         read: impl AsyncFn(PageRange, &Found, &mut [u8]) -> Result<Vec<Missing>, CacheError>,
     ) -> Result<Vec<Missing>, CacheError> {
-        let mut waiting = SmallVec::<[_; 1]>::new();
+        let mut waiting = SmallVec::<_, 1>::new();
         let (mut at, mut steps) = (pages.start, Steps::of(out.len()));
         for (run, found) in runs {
             let into;
@@ -246,7 +246,7 @@ impl<W: World> Shared<W> {
 
     pub(crate) fn check_pages(&self, first: Position, pages: &[u8]) -> Result<(), CacheError> {
         let log = self.log.borrow();
-        for (at, page) in (first.0..).zip(pages.chunks_exact(PAGE)) {
+        for (at, page) in (first.0..).zip(pages.as_chunks::<PAGE>().0) {
             let (chunk, page_no) = log.place_of(Position(at));
             if log.chunk(chunk).crcs.get(page_no as usize) != Some(&page_crc(page)) {
                 let what = "page checksum mismatch";

@@ -91,7 +91,7 @@ impl<W: World> Reader<'_, W> {
         }
         let mut whole = Buf::zeroed(len);
         let mut unreadable = 0;
-        for (n, page) in whole.chunks_exact_mut(PAGE).enumerate() {
+        for (n, page) in whole.as_chunks_mut::<PAGE>().0.iter_mut().enumerate() {
             match self.read(at + (n * PAGE) as u64, PAGE).await {
                 Ok(bytes) => page.copy_from_slice(&bytes),
                 Err(error) if is_unreadable(&error) => {
@@ -138,7 +138,7 @@ impl<W: World> Reader<'_, W> {
         let read = self.read(at, len).await;
         // On a read error, leave the decision to the replay.
         read.is_ok_and(|rest| {
-            let mut pages = rest.chunks_exact(PAGE);
+            let mut pages = rest.as_chunks::<PAGE>().0.iter();
             pages.all(|page| open_batch(page, life).is_none())
         })
     }
@@ -223,7 +223,7 @@ impl<W: World> Reader<'_, W> {
         let chunk = self
             .read_what_can_be(self.start(no), self.chunk_pages() as usize * PAGE)
             .await?;
-        Ok(chunk.chunks_exact(PAGE).find_map(|page| {
+        Ok(chunk.as_chunks::<PAGE>().0.iter().find_map(|page| {
             let (head, descriptors) = open_batch(page, life)?;
             volumes_of(
                 &lost,
@@ -246,7 +246,9 @@ impl<W: World> Reader<'_, W> {
         let chunk = self.read_what_can_be(self.start(no), len).await?;
         // Valid headers after a break still record what was durable when they were written.
         let heads = chunk
-            .chunks_exact(PAGE)
+            .as_chunks::<PAGE>()
+            .0
+            .iter()
             .filter_map(|page| open_batch(page, life));
         let durable_lsn = heads.map(|(head, _)| head.durable_lsn).max().unwrap_or(0);
         let mut scanned = Scanned {
@@ -343,7 +345,9 @@ fn corrupt_records<'a>(chunk: &'a [u8], batch: &'a Batch) -> impl Iterator<Item 
             _ => (record, false),
         };
         let mut pages = chunk
-            .chunks_exact(PAGE)
+            .as_chunks::<PAGE>()
+            .0
+            .iter()
             .skip(first as usize)
             .zip(record.crcs());
         pages

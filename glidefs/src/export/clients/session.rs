@@ -126,7 +126,7 @@ pub(crate) async fn resume<W: World>(
     }
     Ok(Some((
         connection,
-        postcard::to_stdvec(&next).expect("a token has a fixed shape"),
+        postcard::to_vec(&next).expect("a token has a fixed shape"),
     )))
 }
 

@@ -80,7 +80,7 @@ impl<W: World> Regroups<W> {
     }
 
     pub(crate) async fn record(&self, slot: Slot, regroup: &Regroup) -> Result<(), DiskError> {
-        let body = postcard::to_stdvec(regroup).expect("a plain struct");
+        let body = postcard::to_vec(regroup).expect("a plain struct");
         self.write(slot, &[blake3::hash(&body).as_bytes(), &body[..]].concat())
             .await
     }

@@ -32,7 +32,7 @@ pub(super) fn pack(directory: &Path, source: &str) -> io::Result<(String, File)>
         };
         let matches = |pattern: &Pattern| {
             name.ancestors()
-                .any(|it| it != "" && pattern.matches_path_with(it, OPTIONS))
+                .any(|it| !it.is_empty() && pattern.matches_path_with(it, OPTIONS))
         };
         let is_kept = rules
             .iter()

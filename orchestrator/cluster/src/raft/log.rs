@@ -194,7 +194,7 @@ impl Log {
         range: impl RangeBounds<u64>,
     ) -> Result<Vec<Entry<Types>>, redb::Error> {
         let entries = self.file.begin_read()?.open_table(ENTRIES)?;
-        let found = entries.range::<u64>(range)?;
+        let found = entries.range((range.start_bound(), range.end_bound()))?;
         let entries = found.map(|entry| decode(entry?.1.value()).map_err(redb::Error::Io));
         entries.collect()
     }
@@ -205,7 +205,7 @@ impl Log {
         let entries = self.file.begin_read()?.open_table(ENTRIES)?;
         let mut found = Vec::new();
         let mut bytes = 0;
-        for entry in entries.range::<u64>(range)? {
+        for entry in entries.range(range)? {
             let (_, entry) = entry?;
             bytes += entry.value().len();
             if bytes > MESSAGE_BYTES_MAX && !found.is_empty() {

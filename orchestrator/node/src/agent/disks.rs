@@ -129,7 +129,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             let export = state.source_export(parent);
             let is_known =
                 export == parent && vm.guest.role.is_none() || !vm.created.contains(name);
-            Some(export).filter(|_| is_known && state.backing(name).class.is_glidefs())
+            (is_known && state.backing(name).class.is_glidefs()).then_some(export)
         });
         match (self.disks.find(name).await?, disk.parent()) {
             // The source may have been deleted, and its name reused, since the VM was defined.

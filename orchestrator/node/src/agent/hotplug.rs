@@ -95,7 +95,7 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
         }
         self.commit(next, None).await?;
         let outcome = async {
-            self.plug(&*self.vm()?, Some(disk).filter(|_| !has_disk(&old)))
+            self.plug(&*self.vm()?, (!has_disk(&old)).then_some(disk))
                 .await?;
             if is_mounted
                 && let Err(error) = self

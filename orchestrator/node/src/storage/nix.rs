@@ -40,7 +40,7 @@ impl NixCache {
         std::fs::remove_dir_all(&store.scratch).ok();
         Self {
             url: config.nix.cache.clone(),
-            store: Some(store).filter(|_| config.glidefs.api.is_none()),
+            store: config.glidefs.api.is_none().then_some(store),
             key_file: data.join("nix-signing.key"),
         }
     }

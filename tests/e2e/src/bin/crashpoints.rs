@@ -1,12 +1,6 @@
 //! All crash points of real work: `crashpoints --report target/crash-points.md` replays every flush on every
 //! filesystem. Needs root, loop devices and FUSE.
 
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "progress and the tally are for a person or a log"
-)]
-
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -1,8 +1,6 @@
 //! Changes a file at random, and holds it against a model after each look: `exercise /mnt/file --changes 3000`. For
 //! filesystems in guests; the idea is that of `fsx` (Apple, 1991), without its maps of memory.
 
-#![expect(clippy::print_stdout, reason = "the log of a tool in a guest")]
-
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 

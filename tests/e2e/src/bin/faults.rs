@@ -2,12 +2,6 @@
 //! `--outages 60,600` does the long ones instead, and `--all` both: with it, one command makes all of that page
 //! that was measured.
 
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "progress and the table are for a person or a log"
-)]
-
 use std::path::PathBuf;
 use std::process::ExitCode;
 

@@ -3,8 +3,6 @@
 //! Half of the rounds start again on the same cache, half lose the node with its cache. Then a volume moves between two
 //! nodes, is taken by force, and what the old owner held is compared. With `--endpoint` it is a store that runs already, which is held against the contract of ours first.
 
-#![expect(clippy::print_stdout, reason = "the tally is for a person or a log")]
-
 use std::path::Path;
 
 use anyhow::Result;

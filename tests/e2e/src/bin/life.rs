@@ -1,7 +1,5 @@
 //! The life of a volume on real processes, for as long as one likes: `cargo life --minutes 120`.
 
-#![expect(clippy::print_stdout, reason = "the tally is for a person or a log")]
-
 use std::time::Duration;
 
 use anyhow::{Context, Result};

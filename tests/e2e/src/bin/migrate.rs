@@ -2,8 +2,6 @@
 //!
 //! Behind them come moves during which a server is killed, at each step and on either side.
 
-#![expect(clippy::print_stdout, reason = "the tally is for a person or a log")]
-
 use anyhow::{Result, ensure};
 use clap::Parser;
 use test_e2e::migration::{Kill, Migration, Moved, TOOLS};

@@ -3,11 +3,6 @@
 //! as wanted. Prints a table, and writes plot and report of `target/space.md` if asked to.
 
 #![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "progress and the table are for a person or a log"
-)]
-#![expect(
     clippy::disallowed_methods,
     reason = "a tool that writes the file that it was told to write"
 )]

@@ -1,8 +1,6 @@
 //! Plays what takes longer than the gate has, and writes target/tested.md: `scripts/test clients` runs it behind the tests that the
 //! gate has with real clients.
 
-#![expect(clippy::print_stdout, reason = "the tally is for a person or a log")]
-
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;

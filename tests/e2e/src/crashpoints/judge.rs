@@ -249,8 +249,8 @@ impl Judge {
     fn no_prefix(&self, content: &Content, low: usize, high: usize) -> String {
         let mut legal = self.stream.content_after(low);
         let mut nearest = (legal.differences(content), low);
-        for number in low..high {
-            legal.apply(&self.stream.asks[number]);
+        for (number, ask) in self.stream.asks.iter().enumerate().take(high).skip(low) {
+            legal.apply(ask);
             let differences = legal.differences(content);
             if differences.len() < nearest.0.len() {
                 nearest = (differences, number + 1);

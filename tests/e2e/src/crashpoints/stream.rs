@@ -75,8 +75,8 @@ impl Stream {
     /// more. A server may lose a request that it was not yet to keep from some page on, as a disk may.
     pub(super) fn torn(&self, found: &Content, low: usize, high: usize) -> Option<Reached> {
         let mut content = self.content_after(low);
-        for whole in low..high {
-            for piece in pieces(&self.asks[whole]) {
+        for (whole, ask) in self.asks.iter().enumerate().take(high).skip(low) {
+            for piece in pieces(ask) {
                 content.apply(&piece);
                 if content.digest() == found.digest() {
                     return Some(Reached { whole, torn: true });

@@ -2,8 +2,6 @@
 //!
 //! Prints one line of JSON once it serves: endpoint, bucket and keys.
 
-#![expect(clippy::print_stdout, reason = "its line on stdout is its interface")]
-
 use std::io::Write;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;

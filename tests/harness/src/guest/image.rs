@@ -52,7 +52,6 @@ impl Kernel {
     }
 
     /// With ZFS, which a guest then has in `/modules/zfs` and loads itself; none, with a word, if it has not been built.
-    #[expect(clippy::print_stderr, reason = "a skipped test says so")]
     pub fn with_zfs(&self) -> Option<Self> {
         let archive = self.folder.with_file_name("guest-zfs").join("archive");
         if !archive.is_file() {

@@ -114,7 +114,7 @@ impl Endpoint {
 
     fn lose_response(&self, number: u64, access: Access) -> S3Result<()> {
         let take_one = |left: &AtomicU64| {
-            left.fetch_update(SeqCst, SeqCst, |it| it.checked_sub(1))
+            left.try_update(SeqCst, SeqCst, |it| it.checked_sub(1))
                 .is_ok()
         };
         if is_nth(number, &self.faults.after_every)

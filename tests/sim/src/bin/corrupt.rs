@@ -2,8 +2,6 @@
 //! `cargo run --release -p test-sim --bin corrupt -- --cases 20000`. Exit code 0: all were detected
 //! and named, and nothing else was ever served.
 
-#![expect(clippy::print_stdout, reason = "the table is for a person or a log")]
-
 use anyhow::Result;
 use clap::Parser;
 use test_sim::corrupt;

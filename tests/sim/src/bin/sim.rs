@@ -2,12 +2,6 @@
 //!
 //! Without `--scenario` the seed also decides which one it is.
 
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "the tally and the trace are for a person or a log"
-)]
-
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 

@@ -21,7 +21,7 @@ pub(super) enum Seen {
 pub(super) fn make(id: u64, no: WriteNo, sector: u64) -> [u8; LEN] {
     let mut bytes = [0; LEN];
     let mut word = MAGIC ^ id.rotate_left(32) ^ (no.0 << 20) ^ sector;
-    for (place, chunk) in bytes.chunks_exact_mut(8).enumerate() {
+    for (place, chunk) in bytes.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         let value = match place {
             0 => MAGIC,
             1 => id,
@@ -46,7 +46,7 @@ pub(super) fn read(
     sectors: Range<u64>,
     bytes: &[u8],
 ) -> Result<Vec<(u64, Seen)>, Violation> {
-    let stamps = sectors.zip(bytes.chunks_exact(LEN));
+    let stamps = sectors.zip(bytes.as_chunks::<LEN>().0);
     stamps
         .map(|(sector, bytes)| Ok((sector, read_one(id, sector, bytes)?)))
         .collect()

@@ -3357,8 +3357,10 @@ async fn connect_patiently(sim: &Sim, node: &Node) -> Device {
 async fn number(device: &Device, page_no: u64) -> u32 {
     let bytes = device.read(page_no * PAGE, PAGE).await.expect("read");
     let words: Vec<u32> = bytes
-        .chunks_exact(4)
-        .map(|word| u32::from_le_bytes(word.try_into().expect("four bytes")))
+        .as_chunks::<4>()
+        .0
+        .iter()
+        .map(|word| u32::from_le_bytes(*word))
         .collect();
     assert!(
         words.iter().all(|w| *w == words[0]),

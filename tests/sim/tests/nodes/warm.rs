@@ -1,7 +1,5 @@
 //! A disk is warm wherever it runs: its hot set, the handover of a group, and the cache that shards share.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 #[path = "warm/handover.rs"]
 mod handover;
 #[path = "warm/hot_set.rs"]

@@ -87,7 +87,7 @@ impl<W: World, T: Store> Backup<'_, W, T> {
         if !is_stored && self.retention.borrow().keep_ms == 0 {
             return Ok(());
         }
-        let mut body = postcard::to_stdvec(&*self.retention.borrow()).expect("plain data");
+        let mut body = postcard::to_vec(&*self.retention.borrow()).expect("plain data");
         body.extend(*blake3::hash(&body).as_bytes());
         self.put(RETENTION, body.into()).await
     }

@@ -179,7 +179,9 @@ impl Inode {
             require(block.len() >= ENTRY_BYTES, "a damaged directory")?;
             // The names follow the entries.
             let entries = block
-                .chunks_exact(ENTRY_BYTES)
+                .as_chunks::<ENTRY_BYTES>()
+                .0
+                .iter()
                 .take(get::<2>(&block, 8) / ENTRY_BYTES);
             children.extend(entries.map(|entry| get::<4>(entry, 0)));
         }

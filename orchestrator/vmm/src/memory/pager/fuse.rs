@@ -125,7 +125,7 @@ impl Filesystem for Ram {
         _: FileHandle,
         _: u64,
         _: u64,
-        _: i32,
+        _: fuser::FallocateFlags,
         reply: ReplyEmpty,
     ) {
         match ksm_maps_zero_pages() {

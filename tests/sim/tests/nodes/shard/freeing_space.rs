@@ -1,7 +1,5 @@
 //! The store keeps only what someone can read, and frees the rest even when it is full.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use glidefs::control::{PlacementRequest, SpaceDocument};
 
 use super::shared_cache::{MIB, fill, small_node};

@@ -1,7 +1,5 @@
 //! The scrub finds damage in the store, and the owner heals it from its cache.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use std::cell::RefCell;
 
 use glidefs::control::{PlacementRequest, ScrubDocument};

@@ -1,7 +1,5 @@
 //! Many lightly writing exports on a store whose requests take about 100 ms.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use futures_util::future::join_all;
 use world::sim::{Delays, SimConfig, Spread};
 

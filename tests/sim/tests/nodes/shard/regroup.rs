@@ -1,5 +1,4 @@
 //! Members join and leave a group while its client keeps writing (rule 47).
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
 use glidefs::control::{MemberRequest, RegroupDocument};
 

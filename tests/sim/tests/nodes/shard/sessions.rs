@@ -1,5 +1,4 @@
 //! A block device resumes exactly if its volume still has its writes and no others (rules 54 and 55).
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
 use glidefs::control::{FenceDocument, PlacementRequest};
 

@@ -1,7 +1,5 @@
 //! What stays in a cache that is smaller than the data, and what reading the rest costs.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use super::*;
 
 pub(super) const MIB: u64 = 1 << 20;

@@ -1,7 +1,5 @@
 //! Space comes back while a volume is detached, and that never keeps a node from opening it (rule 46).
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use glidefs::control::PlacementRequest;
 
 use super::shared_cache::{MIB, fill, small_node};

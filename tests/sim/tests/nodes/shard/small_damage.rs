@@ -1,7 +1,5 @@
 //! A corrupt batch header or a lost object costs only the data that it held.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use glidefs_volume::{Bucket, Metered, Repair, RepairReport};
 
 use super::*;

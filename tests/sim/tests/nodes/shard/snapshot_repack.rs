@@ -1,7 +1,5 @@
 //! `gc run` frees the data that snapshots hold but do not read.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use std::collections::BTreeSet;
 
 use world::Store;

@@ -1,8 +1,6 @@
 //! A fleet over months: nightly images, short-lived forks, sleeping VMs, and databases with rotating snapshots and restores.
 //! A day lasts ten minutes of simulated time.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use std::collections::{BTreeSet, VecDeque};
 
 use glidefs_volume::{Bucket, Metered};
@@ -342,10 +340,6 @@ async fn run(sim: Sim, months: usize, jobs_per_day: usize, scale: u64) -> Vec<Mo
 }
 
 /// Each volume stands for one that is `scale` times as large, so the minimums of automatic collection shrink by that.
-#[expect(
-    clippy::print_stderr,
-    reason = "the performance page quotes the figures"
-)]
 fn stores_little(seed: u64, months: usize, jobs_per_day: usize, scale: u64) -> Vec<Month> {
     let config = SimConfig {
         steps_max: 2_000_000_000,
