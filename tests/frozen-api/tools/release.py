@@ -11,7 +11,7 @@ from typing import Any
 Json = dict[str, Any]
 
 CRATE = Path(__file__).resolve().parent.parent
-RUSTDOC_FORMAT = 57
+RUSTDOC_FORMAT = 61
 RUSTDOC_FLAGS = (
     "-Zunstable-options --output-format=json --document-hidden-items --cap-lints=allow"
 )
@@ -48,7 +48,7 @@ class Release:
             )
             if doc["format_version"] != RUSTDOC_FORMAT:
                 raise SystemExit(
-                    f"expected rustdoc format {RUSTDOC_FORMAT}: use Rust 1.95"
+                    f"expected rustdoc format {RUSTDOC_FORMAT}: use Rust 1.100"
                 )
             self.docs[crate] = doc
 
