@@ -14,18 +14,20 @@ mod members;
 mod network;
 mod quorum_contact;
 mod state_machine;
+mod wire;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use blixard_api::client::{Client, ClientError};
 use blixard_api::config::RaftConfig;
 use blixard_api::model::NodeId;
-use openraft::error::{CheckIsLeaderError, ClientWriteError, ForwardToLeader, RaftError};
+use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::metrics::RaftServerMetrics;
-use openraft::{BasicNode, Config, Raft};
+use openraft::rt::WatchReceiver as _;
+use openraft::type_config::alias::{self, WatchReceiverOf};
+use openraft::{BasicNode, Config, ReadPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -49,8 +51,14 @@ openraft::declare_raft_types!(
         R = Vec<Outcome>,
         NodeId = NodeId,
         Node = BasicNode,
-        SnapshotData = Vec<u8>,
 );
+
+type Raft = openraft::Raft<Types, StateMachine>;
+type LogId = alias::LogIdOf<Types>;
+type LogEntry = alias::EntryOf<Types>;
+type Vote = alias::VoteOf<Types>;
+type SnapshotMeta = alias::SnapshotMetaOf<Types>;
+type Snapshot = alias::SnapshotOf<Types, Vec<u8>>;
 
 const FILE: &str = "raft.redb";
 const NO_QUORUM: &str = "no quorum: this node cannot reach a majority of the voters; `blixard nodes` names the missing nodes";
@@ -70,7 +78,7 @@ const SCANNED_VMS_MAX: usize = 10_000;
 /// This node's handle to the Raft cluster.
 #[derive(Clone)]
 pub struct Cluster {
-    raft: Raft<Types>,
+    raft: Raft,
     batches: Batches,
     replica: Arc<Replica>,
     peers: Peers,
@@ -80,8 +88,6 @@ pub struct Cluster {
     pub(crate) passes: crate::trigger::Passes,
     /// Empty until this node has received it.
     pub keyring: watch::Sender<super::keyring::Keyring>,
-    /// This process has committed an entry as leader.
-    has_committed: Arc<AtomicBool>,
     /// See [`Self::unless_changed_since`].
     read_at: Option<u64>,
     pub me: NodeId,
@@ -183,6 +189,9 @@ impl Cluster {
             election_timeout_min: timeouts.election_min_ms,
             election_timeout_max: timeouts.election_max_ms,
             snapshot_policy: openraft::SnapshotPolicy::Never,
+            // A follower may have been restored from an older copy of its disk.
+            allow_log_reversion: Some(true),
+            backoff: Some("200ms ...500ms".to_owned()),
             ..Config::default()
         };
         let config = Arc::new(config.validate().map_err(|error| raft_error(&error))?);
@@ -202,7 +211,6 @@ impl Cluster {
             cache_reports: CacheReports::default(),
             passes: crate::trigger::Passes::default(),
             keyring: watch::Sender::default(),
-            has_committed: Arc::default(),
             read_at: None,
             me,
         })
@@ -317,6 +325,13 @@ impl Cluster {
             let to = match self.batches.write(request.clone()).await {
                 Some(Ok(outcome)) => return Ok(outcome),
                 Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => to,
+                // Another leader may still commit the entry, so only a request with an ID can be repeated.
+                Some(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(to)))) => {
+                    match request.id {
+                        Some(_) => to,
+                        None => return Err(AskError::unavailable(&LEADER_CHANGED)),
+                    }
+                }
                 Some(Err(error)) => return Err(AskError::unavailable(&error)),
                 None => return Err(AskError::unavailable(&"the Raft log has stopped")),
             };
@@ -343,10 +358,10 @@ impl Cluster {
     pub async fn current(&self) -> Result<&Replica, AskError> {
         let began = Instant::now();
         loop {
-            let to = match self.raft.ensure_linearizable().await {
-                Ok(_) => return self.commit_once().await.map(|()| &*self.replica),
-                Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => to,
-                Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
+            let to = match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
+                Ok(_) => return Ok(&self.replica),
+                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => to,
+                Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
                     if self.may_confirm_again(began).await {
                         continue;
                     }
@@ -386,7 +401,12 @@ impl Cluster {
 
     /// If no leader has followed the one that did not respond, the cause is the missing quorum.
     fn forwarding_error(&self, error: ClientError) -> AskError {
-        let has_leader = self.raft.metrics().borrow().current_leader.is_some();
+        let has_leader = self
+            .raft
+            .metrics()
+            .borrow_watched()
+            .current_leader
+            .is_some();
         match error {
             ClientError::Unreachable { .. } if !has_leader => AskError::unavailable(&NO_QUORUM),
             other => other.into(),
@@ -396,7 +416,7 @@ impl Cluster {
     /// Gives a forwarded request up `grace` after another node becomes the leader. A host that is off would never respond.
     async fn unless_replaced<T>(
         &self,
-        leader: &ForwardToLeader<NodeId, BasicNode>,
+        leader: &ForwardToLeader<Types>,
         grace: Duration,
         request: impl Future<Output = Result<T, ClientError>>,
     ) -> Option<Result<T, ClientError>> {
@@ -409,10 +429,10 @@ impl Cluster {
         };
         let mut metrics = self.raft.server_metrics();
         // The metrics can lag behind the response that named the leader.
-        let known = metrics.borrow().current_leader;
+        let known = metrics.borrow_watched().current_leader;
         let replaced = async {
             let is_replaced = metrics
-                .wait_for(|it| ![None, known, leader.leader_id].contains(&it.current_leader))
+                .wait_until(|it| ![None, known, leader.leader_id].contains(&it.current_leader))
                 .await
                 .is_ok();
             tokio::time::sleep(grace).await;
@@ -427,39 +447,16 @@ impl Cluster {
 
     /// The log index that a follower must apply for a linearizable read. Leader only.
     pub async fn index(&self) -> Result<Option<u64>, AskError> {
-        let has_committed = self.has_committed.load(Ordering::Acquire);
-        let index = self.read_index().await?;
-        if has_committed {
-            return Ok(index);
-        }
-        self.commit_once().await?;
-        self.read_index().await
-    }
-
-    async fn read_index(&self) -> Result<Option<u64>, AskError> {
         let began = Instant::now();
         loop {
-            match self.raft.get_read_log_id().await {
-                Ok((index, _)) => return Ok(index.map(|it| it.index)),
-                Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))
+            match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
+                Ok((read, _)) => return Ok(Some(read.log_id().index)),
+                Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))
                     if self.may_confirm_again(began).await => {}
                 Err(RaftError::APIError(_)) => return Err(AskError::unavailable(&NO_QUORUM)),
                 Err(error) => return Err(AskError::unavailable(&error)),
             }
         }
-    }
-
-    /// A leader that restarts keeps its term, but not its commit index. Until it commits a new entry, its read index
-    /// can be older than writes that it acknowledged before the restart.
-    async fn commit_once(&self) -> Result<(), AskError> {
-        if !self.has_committed.load(Ordering::Acquire) {
-            let write = Box::pin(self.raft.client_write(Batch(Vec::new())));
-            let Ok(Ok(_)) = tokio::time::timeout(CATCH_UP_WAIT_MAX, write).await else {
-                return Err(AskError::unavailable(&NO_QUORUM));
-            };
-            self.has_committed.store(true, Ordering::Release);
-        }
-        Ok(())
     }
 
     /// Logs a warning about a VM, and adds it to the cluster's events if that is possible now.
@@ -507,7 +504,7 @@ impl Cluster {
         encoded.map_err(|error| AskError::unavailable(&error))
     }
 
-    pub(crate) fn server_metrics(&self) -> watch::Receiver<RaftServerMetrics<NodeId, BasicNode>> {
+    pub(crate) fn server_metrics(&self) -> WatchReceiverOf<Types, RaftServerMetrics<Types>> {
         self.raft.server_metrics()
     }
 
@@ -519,7 +516,7 @@ impl Cluster {
     /// The term, and the indexes of the last stored and the last applied entry.
     pub fn position(&self) -> [u64; 3] {
         let metrics = self.raft.metrics();
-        let it = metrics.borrow();
+        let it = metrics.borrow_watched();
         [
             it.current_term,
             it.last_log_index.unwrap_or(0),
@@ -543,12 +540,12 @@ impl Cluster {
     }
 
     pub fn is_leader(&self) -> bool {
-        self.server_metrics().borrow().current_leader == Some(self.me)
+        self.server_metrics().borrow_watched().current_leader == Some(self.me)
     }
 
     /// See [`State::steward`]. As with leaders, two nodes may briefly both believe it.
     pub fn is_steward(&self) -> bool {
-        let leader = self.server_metrics().borrow().current_leader;
+        let leader = self.server_metrics().borrow_watched().current_leader;
         leader.is_some_and(|it| self.known().look(|state| state.steward(it)) == self.me)
     }
 
@@ -571,14 +568,14 @@ impl Cluster {
     /// Whether there is no other node.
     pub fn is_alone(&self) -> bool {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().nodes().count() == 1
     }
 
     /// The error that stopped Raft, if any. Usually a disk failure.
     pub fn ended(&self) -> Option<String> {
         let metrics = self.raft.metrics();
-        let state = metrics.borrow().running_state.clone();
+        let state = metrics.borrow_watched().running_state.clone();
         state.err().map(|error| error.to_string())
     }
 
@@ -594,7 +591,7 @@ impl Cluster {
         (!is_heard).then(|| regained.elapsed())
     }
 
-    fn leader(&self, to: &ForwardToLeader<NodeId, BasicNode>) -> Result<Client, AskError> {
+    fn leader(&self, to: &ForwardToLeader<Types>) -> Result<Client, AskError> {
         let none = || AskError::unavailable(&NO_QUORUM);
         let (id, node) = to.leader_id.zip(to.leader_node.as_ref()).ok_or_else(none)?;
         let client = self.peers.client(id, &node.addr);
@@ -611,7 +608,7 @@ impl Cluster {
 
 /// During an election, sleeps briefly and returns true, up to `ELECTION_WAIT_MAX`. The request has had no effect, so
 /// the caller can retry.
-async fn is_between_leaders(to: &ForwardToLeader<NodeId, BasicNode>, began: Instant) -> bool {
+async fn is_between_leaders(to: &ForwardToLeader<Types>, began: Instant) -> bool {
     let is_between = to.leader_id.is_none() && began.elapsed() < ELECTION_WAIT_MAX;
     if is_between {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -620,12 +617,12 @@ async fn is_between_leaders(to: &ForwardToLeader<NodeId, BasicNode>, began: Inst
 }
 
 /// A snapshot's cost grows with the VMs, so the entries between two do as well. Returns when Raft stops.
-async fn keep_compacting(raft: Raft<Types>, replica: Arc<Replica>) {
+async fn keep_compacting(raft: Raft, replica: Arc<Replica>) {
     const ENTRIES_MIN: u64 = 5000;
     let (mut metrics, mut requested) = (raft.data_metrics(), 0);
     while metrics.changed().await.is_ok() {
         let [applied, saved] = {
-            let now = metrics.borrow();
+            let now = metrics.borrow_watched();
             [now.last_applied, now.snapshot].map(|it| it.map_or(0, |it| it.index))
         };
         let entries = applied.saturating_sub(saved.max(requested));

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use openraft::rt::WatchReceiver as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -62,7 +63,7 @@ impl<'a> Trigger<'a> {
             tokio::select! {
                 biased;
                 _ = revisions.wait_for(|it| *it != revision) => {}
-                _ = metrics.wait_for(|it| it.current_leader != leader) => {}
+                _ = metrics.wait_until(|it| it.current_leader != leader) => {}
             }
         };
         let due = async {
@@ -83,7 +84,7 @@ impl<'a> Trigger<'a> {
         cluster.passes.send_modify(|it| _ = it.insert(name, pass));
         self.seen = (
             *cluster.known().changes().borrow(),
-            cluster.server_metrics().borrow().current_leader,
+            cluster.server_metrics().borrow_watched().current_leader,
         );
         outcome
     }

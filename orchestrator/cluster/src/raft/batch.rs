@@ -4,13 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::model::NodeId;
-use openraft::Raft;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use super::Types;
+use super::{Raft, Types};
 use orchestrator_state::{AutomationChange, Change, Entry, Outcome, State};
 
 /// Maximum commands per Raft entry.
@@ -42,6 +40,13 @@ fn write_wait_max(entries: &[Entry]) -> Duration {
 #[serde(try_from = "serde_json::Value")]
 pub(crate) struct Batch(pub(super) Vec<Entry>);
 
+/// For Raft's logs, which must not show the commands: they can contain secrets.
+impl std::fmt::Display for Batch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} commands", self.0.len())
+    }
+}
+
 /// Not an untagged enum, which cannot read maps with numbers as keys.
 impl TryFrom<serde_json::Value> for Batch {
     type Error = serde_json::Error;
@@ -54,7 +59,7 @@ impl TryFrom<serde_json::Value> for Batch {
     }
 }
 
-pub(super) type Refusal = RaftError<NodeId, ClientWriteError<NodeId, openraft::BasicNode>>;
+pub(super) type Refusal = RaftError<Types, ClientWriteError<Types>>;
 type Answer = oneshot::Sender<Result<Outcome, Refusal>>;
 
 /// The queue of commands to append.
@@ -67,7 +72,7 @@ pub(super) struct Batches {
 
 impl Batches {
     /// Spawns the writer task, which runs until the last clone is dropped.
-    pub(super) fn new(raft: Raft<Types>) -> Self {
+    pub(super) fn new(raft: Raft) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
         let room = Arc::new(Semaphore::new(ENTRIES_MAX as usize));
         tokio::spawn(write(raft, waiting, Arc::clone(&room)));
@@ -88,11 +93,7 @@ impl Batches {
     }
 }
 
-async fn write(
-    raft: Raft<Types>,
-    mut waiting: mpsc::Receiver<(Entry, Answer)>,
-    room: Arc<Semaphore>,
-) {
+async fn write(raft: Raft, mut waiting: mpsc::Receiver<(Entry, Answer)>, room: Arc<Semaphore>) {
     while let Some(first) = waiting.recv().await {
         let place = Arc::clone(&room).acquire_owned().await;
         let mut batch = vec![first];

@@ -1,9 +1,10 @@
-//! Moves the leadership away from a drained node. `openraft` has no leadership transfer, so the leader pauses its writes
-//! while the successor catches up and starts an election.
+//! Moves the leadership away from a drained node. The leader pauses its writes while the successor catches up and starts an
+//! election. Unlike `openraft`'s own transfer, that also works with nodes of earlier releases.
 
 use std::time::Duration;
 
 use blixard_api::model::NodeId;
+use openraft::rt::WatchReceiver as _;
 use tokio::time::timeout;
 
 use super::{AskError, Cluster, NO_QUORUM};
@@ -43,7 +44,7 @@ impl Cluster {
         }
         let pause = Duration::from_millis(2 * self.raft.config().heartbeat_interval);
         for _ in 0..CAMPAIGN_ROUNDS_MAX {
-            self.raft.trigger().elect().await.ok();
+            self.raft.trigger().elect(false).await.ok();
             tokio::time::sleep(pause).await;
             if self.voters().1.is_some() {
                 return;
@@ -81,10 +82,10 @@ impl Cluster {
             paused.map_err(|_late| AskError::unavailable(&"the leader's writes are slow"))?;
         let (mut metrics, me) = (self.raft.server_metrics(), self.me);
         tokio::spawn(async move {
-            let replaced = metrics.wait_for(|it| it.current_leader != Some(me));
+            let replaced = metrics.wait_until(|it| it.current_leader != Some(me));
             timeout(PAUSE_MAX, replaced).await.ok();
             drop(paused);
         });
-        Ok(self.raft.metrics().borrow().last_log_index)
+        Ok(self.raft.metrics().borrow_watched().last_log_index)
     }
 }

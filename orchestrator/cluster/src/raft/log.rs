@@ -10,16 +10,15 @@
 )]
 
 use std::fmt::Debug;
+use std::io;
 use std::ops::{Range, RangeBounds};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use blixard_api::model::NodeId;
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{
-    AnyError, Entry, LogId, LogState, RaftLogReader, StorageError, StorageIOError, Vote,
-};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, RaftLogReader};
 use redb::{
     Database, Durability, ReadableDatabase as _, ReadableTable as _, TableDefinition,
     WriteTransaction,
@@ -29,8 +28,8 @@ use serde::de::DeserializeOwned;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 
-use super::Types;
 use super::journal::{self, Journal, Medium};
+use super::{LogEntry, LogId, Types, Vote};
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
@@ -46,8 +45,6 @@ const JOURNAL: &str = "journal";
 const COVER_WAIT_MAX: Duration = Duration::from_secs(120);
 /// Size limit for the entries of one replication message.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
-
-type Stored<T> = Result<T, StorageError<NodeId>>;
 
 /// The database and journal, shared by all clones.
 #[derive(Clone)]
@@ -77,7 +74,7 @@ impl Log {
         let path = path.with_extension("journal");
         let journal = journal::file(&path, is_new).map_err(|error| {
             let why = format!("cannot open the Raft journal {}: {error}", path.display());
-            redb::Error::Io(std::io::Error::new(error.kind(), why))
+            redb::Error::Io(io::Error::new(error.kind(), why))
         })?;
         Self::of(file, Box::new(journal), chance())
     }
@@ -124,8 +121,8 @@ impl Log {
     }
 
     pub(super) fn has_voted_for(&self, node: NodeId) -> bool {
-        let vote: Option<Vote<NodeId>> = self.fact(VOTE).ok().flatten();
-        vote.is_some_and(|vote| vote.leader_id().voted_for() == Some(node))
+        let vote: Option<Vote> = self.fact(VOTE).ok().flatten();
+        vote.is_some_and(|vote| vote.leader_id.node_id == node)
     }
 
     /// Writes a metadata value durably.
@@ -192,7 +189,7 @@ impl Log {
     pub(super) fn entries(
         &self,
         range: impl RangeBounds<u64>,
-    ) -> Result<Vec<Entry<Types>>, redb::Error> {
+    ) -> Result<Vec<LogEntry>, redb::Error> {
         let entries = self.file.begin_read()?.open_table(ENTRIES)?;
         let found = entries.range((range.start_bound(), range.end_bound()))?;
         let entries = found.map(|entry| decode(entry?.1.value()).map_err(redb::Error::Io));
@@ -201,7 +198,7 @@ impl Log {
 
     /// Reads entries up to the message size limit, but at least one. A lagging follower would never finish receiving a
     /// larger message.
-    fn first_of(&self, range: Range<u64>) -> Result<Vec<Entry<Types>>, redb::Error> {
+    fn first_of(&self, range: Range<u64>) -> Result<Vec<LogEntry>, redb::Error> {
         let entries = self.file.begin_read()?.open_table(ENTRIES)?;
         let mut found = Vec::new();
         let mut bytes = 0;
@@ -216,10 +213,10 @@ impl Log {
         Ok(found)
     }
 
-    fn last(&self) -> Result<Option<LogId<NodeId>>, redb::Error> {
+    fn last(&self) -> Result<Option<LogId>, redb::Error> {
         let entries = self.file.begin_read()?.open_table(ENTRIES)?;
         let last = entries.last()?.map(|(_, it)| decode(it.value()));
-        let last: Option<Entry<Types>> = last.transpose().map_err(redb::Error::Io)?;
+        let last: Option<LogEntry> = last.transpose().map_err(redb::Error::Io)?;
         Ok(last.map(|it| it.log_id))
     }
 }
@@ -228,27 +225,29 @@ impl RaftLogReader<Types> for Log {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,
-    ) -> Stored<Vec<Entry<Types>>> {
-        let found = self.entries(range);
-        found.map_err(|error| StorageIOError::read_logs(AnyError::new(&error)).into())
+    ) -> io::Result<Vec<LogEntry>> {
+        self.entries(range).map_err(io::Error::other)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Stored<Vec<Entry<Types>>> {
-        let found = self.first_of(start..end);
-        found.map_err(|error| StorageIOError::read_logs(AnyError::new(&error)).into())
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        self.fact(VOTE).map_err(io::Error::other)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
+        self.first_of(start..end).map_err(io::Error::other)
     }
 }
 
 impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Stored<LogState<Types>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let state = || {
             let purged = self.fact(PURGED)?;
             let last = self.last()?.or(purged);
             Ok::<_, redb::Error>((purged, last))
         };
-        let state = state().map_err(|error| StorageIOError::read_logs(AnyError::new(&error)));
+        let state = state().map_err(io::Error::other);
         let (last_purged_log_id, last_log_id) = state?;
         Ok(LogState {
             last_purged_log_id,
@@ -260,19 +259,15 @@ impl RaftLogStorage<Types> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<NodeId>) -> Stored<()> {
-        let saved = self.note(VOTE, encode(vote)).await;
-        saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)).into())
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.note(VOTE, encode(vote))
+            .await
+            .map_err(io::Error::other)
     }
 
-    async fn read_vote(&mut self) -> Stored<Option<Vote<NodeId>>> {
-        let vote = self.fact(VOTE);
-        vote.map_err(|error| StorageIOError::read_vote(AnyError::new(&error)).into())
-    }
-
-    async fn append<I>(&mut self, entries: I, flushed: LogFlushed<Types>) -> Stored<()>
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<Types>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<Types>> + Send,
+        I: IntoIterator<Item = LogEntry> + Send,
         I::IntoIter: Send,
     {
         let entries = entries.into_iter();
@@ -286,30 +281,29 @@ impl RaftLogStorage<Types> for Log {
             change.set_durability(Durability::None)?;
             Ok(change.commit()?)
         });
-        let written = written.await;
-        written.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
-        flushed.log_io_completed(Ok(()));
+        written.await.map_err(io::Error::other)?;
+        flushed.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId<NodeId>) -> Stored<()> {
+    async fn truncate_after(&mut self, kept: Option<LogId>) -> io::Result<()> {
+        let from = kept.map_or(0, |it| it.index + 1);
         let cut = self.change(move |change| {
             let mut entries = change.open_table(ENTRIES)?;
-            entries.retain_in(from.index.., |_, _| false)?;
+            entries.retain_in(from.., |_, _| false)?;
             Ok(())
         });
-        let cut = cut.await;
-        cut.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
+        cut.await.map_err(io::Error::other)
     }
 
-    async fn purge(&mut self, to: LogId<NodeId>) -> Stored<()> {
+    async fn purge(&mut self, to: LogId) -> io::Result<()> {
         // openraft purges entries while another task is still saving their snapshot. A power loss in between would
         // leave a gap between the old snapshot and the log.
         let covered = tokio::time::timeout(COVER_WAIT_MAX, self.is_covered(to.index));
         let covered = covered.await.map_err(|_late| {
             let why =
                 "the received Raft snapshot was not saved; check the disk and restart blixardd";
-            StorageIOError::write_logs(AnyError::error(why))
+            io::Error::new(io::ErrorKind::TimedOut, why)
         })?;
         if !covered {
             return Ok(());
@@ -321,8 +315,7 @@ impl RaftLogStorage<Types> for Log {
             entries.retain_in(..=to.index, |_, _| false)?;
             Ok(())
         });
-        let purged = purged.await;
-        purged.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
+        purged.await.map_err(io::Error::other)
     }
 }
 
@@ -371,7 +364,7 @@ pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("ours are documents")
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> std::io::Result<T> {
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     Ok(serde_json::from_slice(bytes)?)
 }
 

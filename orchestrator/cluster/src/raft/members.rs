@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blixard_api::model::NodeId;
-use openraft::error::{ClientWriteError, Fatal, ForwardToLeader, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
-use openraft::{BasicNode, ChangeMembers, Membership, Snapshot, SnapshotMeta, Vote};
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::raft::AppendEntriesRequest;
+use openraft::rt::WatchReceiver as _;
+use openraft::{BasicNode, ChangeMembers, Membership};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::batch::Refusal;
 use super::log::encode;
-use super::network::{APPEND, SNAPSHOT, VOTE, unpack};
-use super::{AskError, Cluster, OpenError, Types};
+use super::wire::{APPEND, AppendResponse, SNAPSHOT, VOTE, unpack};
+use super::{AskError, Cluster, OpenError, Snapshot, Types};
 use orchestrator_state::State;
 
 /// Further nodes stay learners: a larger quorum is slower and no safer in practice.
@@ -86,7 +87,7 @@ impl Cluster {
     pub fn standing(&self) -> Option<NodeId> {
         let listeners: Vec<NodeId> = self.members(|it| {
             let has_seat = it.voter_ids().count() < VOTERS_MAX;
-            it.learner_ids().filter(|_| has_seat).collect()
+            it.non_write_voter_ids().filter(|_| has_seat).collect()
         });
         self.replica.look(|state| {
             let is_heard = |it: &NodeId| state.nodes.get(it).is_some_and(|it| !it.is_lost);
@@ -108,7 +109,7 @@ impl Cluster {
 
     /// The voters and the current leader.
     pub fn voters(&self) -> (BTreeSet<NodeId>, Option<NodeId>) {
-        let leader = self.raft.metrics().borrow().current_leader;
+        let leader = self.raft.metrics().borrow_watched().current_leader;
         (self.members(|it| it.voter_ids().collect()), leader)
     }
 
@@ -135,7 +136,7 @@ impl Cluster {
 
     /// Learners that have not finished joining and are absent from the cluster state.
     pub fn unfinished(&self) -> Vec<NodeId> {
-        let mut listeners: Vec<NodeId> = self.members(|it| it.learner_ids().collect());
+        let mut listeners: Vec<NodeId> = self.members(|it| it.non_write_voter_ids().collect());
         self.replica
             .look(|state| listeners.retain(|it| !state.nodes.contains_key(it)));
         listeners
@@ -143,7 +144,7 @@ impl Cluster {
 
     fn members<T>(&self, look: impl FnOnce(&Membership<NodeId, BasicNode>) -> T) -> T {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         look(metrics.membership_config.membership())
     }
 
@@ -201,9 +202,11 @@ impl Cluster {
         path: &str,
         body: &impl Serialize,
     ) -> Result<(), AskError> {
-        let to: ForwardToLeader<NodeId, BasicNode> = match done {
+        let to = match done {
             Ok(()) => return Ok(()),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => to,
+            Err(RaftError::APIError(
+                ClientWriteError::ForwardToLeader(to) | ClientWriteError::LogEntryDiscarded(to),
+            )) => to,
             Err(error) => return Err(AskError::unavailable(&error)),
         };
         let body = serde_json::to_value(body).expect("a document");
@@ -219,38 +222,29 @@ impl Cluster {
                 // Take the time before appending, so that a slow local disk cannot make the quorum contact seem newer.
                 let heard = Instant::now();
                 let rpc: AppendEntriesRequest<Types> = serde_json::from_slice(rpc).ok()?;
-                let leader = rpc.vote.leader_id().voted_for();
+                let (leader, last) = (rpc.vote.leader_id.node_id, rpc.last_log_id());
                 let said = self.raft.append_entries(rpc).await;
                 // A rejected append does not count as contact with a leader.
-                let is_led = matches!(
-                    said,
-                    Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_))
-                );
+                let is_led = matches!(said, Ok(Ok(_)));
                 let age = majority_ms.map(Duration::from_millis);
                 if let Some(at) = age.and_then(|age| heard.checked_sub(age))
                     && is_led
                 {
                     self.led.note(at);
-                    leader.into_iter().for_each(|it| self.peers.note(it));
+                    self.peers.note(leader);
                 }
-                Some(encode(&said))
+                Some(encode(&said.map(|it| AppendResponse::new(it, last))))
             }
             VOTE => Some(encode(
                 &self.raft.vote(serde_json::from_slice(body).ok()?).await,
             )),
             SNAPSHOT => {
-                let (head, bytes) =
-                    unpack::<(Vote<NodeId>, SnapshotMeta<NodeId, BasicNode>)>(body).ok()?;
-                let (vote, meta) = head;
-                let snapshot = Snapshot {
-                    meta,
-                    snapshot: Box::new(bytes.to_vec()),
-                };
-                let installed = self.raft.install_full_snapshot(vote, snapshot).await;
-                let installed = installed.map_err(|error: Fatal<NodeId>| {
-                    RaftError::<NodeId, openraft::error::Infallible>::Fatal(error)
-                });
-                Some(encode(&installed))
+                let ((vote, meta), bytes) = unpack(body).ok()?;
+                let snapshot = bytes.to_vec();
+                let installed = self
+                    .raft
+                    .install_full_snapshot(vote, Snapshot { meta, snapshot });
+                Some(encode(&installed.await))
             }
             _ => None,
         }

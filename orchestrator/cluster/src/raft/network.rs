@@ -1,8 +1,7 @@
 //! Raft transport: RPCs over pooled connections, which are reopened when they break.
 //!
-//! Raft times out after one heartbeat interval and retries. The request continues in the background, because a response
-//! delayed by a slow disk or busy CPU still proves that the peer is alive. It also shows which entries the peer has, so
-//! that the retry can leave them out. Otherwise, an append that always takes longer than that interval would never succeed.
+//! Raft waits one heartbeat interval for a heartbeat or a vote. The request then continues in the background, because a
+//! response delayed by a slow disk or busy CPU still proves that the peer is alive.
 
 #![expect(
     clippy::disallowed_types,
@@ -18,23 +17,21 @@ use std::time::Duration;
 use blixard_api::client::{Address, Client, Connection, Dial};
 use blixard_api::model::NodeId;
 use bytes::Bytes;
-use openraft::error::{
-    Fatal, NetworkError, RPCError, RaftError, RemoteError, ReplicationClosed, StreamingError,
-    Unreachable,
-};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{BasicNode, LogId, RaftMetrics, Snapshot, Vote};
-use serde::Serialize;
+use openraft::type_config::alias::WatchReceiverOf;
+use openraft::{BasicNode, RaftMetrics};
 use serde::de::DeserializeOwned;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::Types;
 use super::log::encode;
 use super::quorum_contact::QuorumContact;
+use super::wire::{self, APPEND, AppendResponse, SNAPSHOT, VOTE, pack};
+use super::{Snapshot, Types, Vote};
 
 /// A snapshot is larger than other messages.
 const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -49,12 +46,6 @@ const CONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
 const UNDER_WAY_MAX: usize = 64;
 const LINES_MAX: usize = 16;
 
-pub(super) const APPEND: &str = "append";
-pub(super) const VOTE: &str = "vote";
-pub(super) const SNAPSHOT: &str = "snapshot";
-
-type Said<T> = Result<T, RPCError<NodeId, BasicNode, RaftError<NodeId>>>;
-
 /// Connections to the other nodes, shared by all clones.
 #[derive(Clone, Debug)]
 pub struct Peers {
@@ -66,7 +57,7 @@ pub struct Peers {
     led: Arc<OnceLock<QuorumContact>>,
 }
 
-pub(super) type Metrics = watch::Receiver<RaftMetrics<NodeId, BasicNode>>;
+pub(super) type Metrics = WatchReceiverOf<Types, RaftMetrics<Types>>;
 
 impl Peers {
     pub fn new(dialer: Option<Arc<dyn Dial>>) -> Self {
@@ -117,7 +108,7 @@ impl Peers {
 impl RaftNetworkFactory<Types> for Peers {
     type Network = Member;
 
-    /// openraft creates a client for each leadership check and leaves it no time to connect, so clients share a pool.
+    /// openraft creates a client for each vote and leaves it no time to connect, so clients share a pool.
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Member {
         let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop the pool for the node's old address.
@@ -128,7 +119,6 @@ impl RaftNetworkFactory<Types> for Peers {
             node: target,
             address: node.addr.clone(),
             other: Arc::clone(other),
-            delivered: watch::Sender::default(),
         }
     }
 }
@@ -189,40 +179,29 @@ pub struct Member {
     node: NodeId,
     address: String,
     other: Arc<Other>,
-    /// The last entry of the latest append that the peer accepted, even if Raft had stopped waiting.
-    delivered: watch::Sender<Option<LogId<NodeId>>>,
 }
 
 impl Member {
-    /// Sends an RPC and decodes the response. `last` is the last entry of an append.
-    async fn say<T: DeserializeOwned>(
+    /// Sends an RPC and decodes the response.
+    async fn call<T: DeserializeOwned>(
         &self,
         what: &str,
         body: Vec<u8>,
-        last: Option<LogId<NodeId>>,
         wait_max: Duration,
-    ) -> Said<T> {
+    ) -> Result<T, RPCError<Types>> {
         let asked = self
             .clone()
-            .exchange(format!("/raft/{what}"), body, last, wait_max);
-        let said = match tokio::time::timeout(wait_max, asked).await {
-            Ok(Ok(said)) => said,
+            .exchange(format!("/raft/{what}"), body, wait_max);
+        let response = match tokio::time::timeout(wait_max, asked).await {
+            Ok(Ok(response)) => response,
             Ok(Err(error)) => return Err(Unreachable::new(&error).into()),
             Err(late) => return Err(NetworkError::new(&late).into()),
         };
-        let outcome: Result<T, RaftError<NodeId>> =
-            serde_json::from_slice(&said).map_err(|error| NetworkError::new(&error))?;
-        outcome.map_err(|error| RemoteError::new(self.node, error).into())
+        wire::response(&response).map_err(|error| Unreachable::new(&error).into())
     }
 
     /// The request continues even if this future is dropped.
-    async fn exchange(
-        self,
-        path: String,
-        body: Vec<u8>,
-        last: Option<LogId<NodeId>>,
-        wait_max: Duration,
-    ) -> io::Result<Bytes> {
+    async fn exchange(self, path: String, body: Vec<u8>, wait_max: Duration) -> io::Result<Bytes> {
         let client = self.peers.client(self.node, &self.address)?;
         let turn = Arc::clone(&self.other.turns).acquire_owned().await;
         let turn = turn.map_err(io::Error::other)?;
@@ -230,98 +209,53 @@ impl Member {
             let asked = self.other.ask(&client, &path, body.into());
             let said = tokio::time::timeout(wait_max.max(LATE_WAIT_MAX), asked).await;
             let said = said.map_err(io::Error::from).flatten();
-            if let Ok(response) = &said {
+            if said.is_ok() {
                 self.peers.note(self.node);
-                if last.is_some() && is_accepted(response) {
-                    self.delivered.send_replace(last);
-                }
             }
             drop(turn);
             said
         });
         asking.await.map_err(io::Error::other)?
     }
-
-    async fn append(
-        &self,
-        rpc: &AppendEntriesRequest<Types>,
-        wait_max: Duration,
-    ) -> Said<AppendEntriesResponse<NodeId>> {
-        // A leader that has lost quorum keeps leading, so followers need the age of its last quorum contact.
-        let body = pack(&self.peers.majority_ms(), &encode(rpc));
-        let last = rpc.entries.last().map(|it| it.log_id);
-        self.say(APPEND, body, last, wait_max).await
-    }
 }
 
-fn is_accepted(response: &[u8]) -> bool {
-    type Response = Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>>;
-    let response = serde_json::from_slice::<Response>(response);
-    matches!(response, Ok(Ok(AppendEntriesResponse::Success)))
-}
+impl RaftNetworkV2<Types> for Member {
+    type SnapshotData = Vec<u8>;
 
-impl RaftNetwork<Types> for Member {
     async fn append_entries(
         &mut self,
-        mut rpc: AppendEntriesRequest<Types>,
+        rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Said<AppendEntriesResponse<NodeId>> {
-        let delivered = *self.delivered.borrow();
-        if !rpc.entries.iter().any(|it| Some(it.log_id) == delivered) {
-            return self.append(&rpc, option.hard_ttl()).await;
-        }
-        // Raft takes a response as quorum contact at the time of this call, so the peer must confirm the entries again.
-        rpc.prev_log_id = delivered;
-        rpc.entries.clear();
-        match self.append(&rpc, option.hard_ttl()).await? {
-            AppendEntriesResponse::Success => Ok(AppendEntriesResponse::PartialSuccess(delivered)),
-            AppendEntriesResponse::Conflict => {
-                self.delivered.send_replace(None);
-                let lost = io::Error::other("the follower has lost entries that it had accepted");
-                Err(NetworkError::new(&lost).into())
-            }
-            response => Ok(response),
-        }
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        // Entries may always take longer than a heartbeat interval. Heartbeats do not wait for them.
+        let wait_max = match rpc.entries.is_empty() {
+            true => option.hard_ttl(),
+            false => option.hard_ttl().max(LATE_WAIT_MAX),
+        };
+        // A leader that has lost quorum keeps leading, so followers need the age of its last quorum contact.
+        let body = pack(&self.peers.majority_ms(), &encode(&rpc));
+        let response: AppendResponse = self.call(APPEND, body, wait_max).await?;
+        response
+            .to(&rpc)
+            .map_err(|error| NetworkError::new(&error).into())
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<NodeId>,
+        rpc: VoteRequest<Types>,
         option: RPCOption,
-    ) -> Said<VoteResponse<NodeId>> {
-        self.say(VOTE, encode(&rpc), None, option.hard_ttl()).await
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.call(VOTE, encode(&rpc), option.hard_ttl()).await
     }
 
     async fn full_snapshot(
         &mut self,
-        vote: Vote<NodeId>,
-        snapshot: Snapshot<Types>,
+        vote: Vote,
+        snapshot: Snapshot,
         _cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<NodeId>, StreamingError<Types, Fatal<NodeId>>> {
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let body = pack(&(vote, snapshot.meta), &snapshot.snapshot);
-        let said = self.say(SNAPSHOT, body, None, SNAPSHOT_WAIT_MAX).await;
-        said.map_err(|error| match error {
-            RPCError::Unreachable(error) => error.into(),
-            RPCError::Network(error) => error.into(),
-            error => NetworkError::new(&error).into(),
-        })
+        Ok(self.call(SNAPSHOT, body, SNAPSHOT_WAIT_MAX).await?)
     }
-}
-
-/// Encodes one line of JSON followed by raw bytes.
-pub(super) fn pack(head: &impl Serialize, bytes: &[u8]) -> Vec<u8> {
-    let mut packed = encode(head);
-    packed.push(b'\n');
-    packed.extend_from_slice(bytes);
-    packed
-}
-
-pub(super) fn unpack<T: DeserializeOwned>(packed: &[u8]) -> Result<(T, &[u8]), serde_json::Error> {
-    let end = packed.iter().position(|it| *it == b'\n');
-    let (head, bytes) = packed.split_at(end.unwrap_or(packed.len()));
-    Ok((
-        serde_json::from_slice(head)?,
-        bytes.get(1..).unwrap_or_default(),
-    ))
 }

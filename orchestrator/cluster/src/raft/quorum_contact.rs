@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use blixard_api::model::NodeId;
+use openraft::Instant as _;
+use openraft::rt::WatchReceiver as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -56,17 +58,16 @@ impl QuorumContact {
         self.at.borrow().elapsed()
     }
 
-    /// Records quorum acknowledgements while this node leads. Reads the metrics as they change, because their relative
-    /// age goes stale while Raft is blocked on disk.
+    /// Records quorum acknowledgements while this node leads.
     pub(super) async fn follow(self, mut metrics: Metrics, me: NodeId) {
         while metrics.changed().await.is_ok() {
             let acknowledged = {
-                let metrics = metrics.borrow();
+                let metrics = metrics.borrow_watched();
                 let leads = metrics.current_leader == Some(me);
-                metrics.millis_since_quorum_ack.filter(|_| leads)
+                metrics.last_quorum_acked.filter(|_| leads)
             };
-            let age = acknowledged.map(Duration::from_millis);
-            if let Some(at) = age.and_then(|age| Instant::now().checked_sub(age)) {
+            // The clock is read before the age, so a delay in between makes the contact seem older, never newer.
+            if let Some(at) = acknowledged.and_then(|it| Instant::now().checked_sub(it.elapsed())) {
                 self.note(at);
             }
         }

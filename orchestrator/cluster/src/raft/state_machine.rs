@@ -5,25 +5,23 @@
     reason = "Raft's own task writes the state, and others look: held for no longer than that takes"
 )]
 
+use std::io;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use blixard_api::model::NodeId;
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, BasicNode, Entry, EntryPayload, LogId, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
-    StorageError, StorageIOError, StoredMembership,
-};
+use futures_util::{Stream, TryStreamExt as _};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias::StoredMembershipOf;
+use openraft::{EntryPayload, RaftSnapshotBuilder, StoredMembership};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::Types;
 use super::batch::Batch;
 use super::log::{Log, SNAPSHOT, blocking};
+use super::{LogId, Snapshot, SnapshotMeta, Types};
 use crate::encoding;
-use orchestrator_state::{Outcome, SCHEMA, State};
+use orchestrator_state::{SCHEMA, State};
 
-type Stored<T> = Result<T, StorageError<NodeId>>;
-type Membership = StoredMembership<NodeId, BasicNode>;
+type Membership = StoredMembershipOf<Types>;
 
 /// The state of the cluster as this node has it.
 #[derive(Debug)]
@@ -84,36 +82,24 @@ impl Replica {
 pub(super) struct StateMachine {
     log: Log,
     replica: Arc<Replica>,
-    applied: Option<LogId<NodeId>>,
+    applied: Option<LogId>,
     membership: Membership,
 }
 
 /// A snapshot, as stored and as sent to a lagging node.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Stand {
-    meta: SnapshotMeta<NodeId, BasicNode>,
+    meta: SnapshotMeta,
     pub(super) state: State,
 }
 
-/// The cluster's schema is too new: applying further entries would make this replica diverge.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the cluster uses schema {theirs}, but this blixardd supports only up to {SCHEMA}; install the version that the other nodes run"
-)]
-struct TooOld {
-    theirs: u32,
-}
-
-fn check(schema: u32) -> Result<(), TooOld> {
+/// Fails if the cluster's schema is too new: applying further entries would make this replica diverge.
+fn check(schema: u32) -> io::Result<()> {
     match schema {
         0..=SCHEMA => Ok(()),
-        theirs => Err(TooOld { theirs }),
-    }
-}
-
-impl Stand {
-    fn known(self) -> Result<Self, TooOld> {
-        check(self.state.schema).map(|()| self)
+        _ => Err(io::Error::other(format!(
+            "the cluster uses schema {schema}, but this blixardd supports only up to {SCHEMA}; install the version that the other nodes run"
+        ))),
     }
 }
 
@@ -135,21 +121,21 @@ impl StateMachine {
 }
 
 impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = SnapshotWriter;
 
-    async fn applied_state(&mut self) -> Stored<(Option<LogId<NodeId>>, Membership)> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Stored<Vec<Vec<Outcome>>>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<Types>> + Send,
-        I::IntoIter: Send,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
-        let (mut outcomes, _turn) = (Vec::new(), self.replica.turn.acquire().await);
-        for entry in entries {
+        let _turn = self.replica.turn.acquire().await;
+        while let Some((entry, responder)) = entries.try_next().await? {
             self.applied = Some(entry.log_id);
-            outcomes.push(match entry.payload {
+            let outcomes = match entry.payload {
                 EntryPayload::Normal(Batch(requests)) => {
                     let all = |state: &mut State| {
                         requests.iter().map(|it| state.apply_entry(it)).collect()
@@ -161,36 +147,29 @@ impl RaftStateMachine<Types> for StateMachine {
                     Vec::new()
                 }
                 EntryPayload::Blank => Vec::new(),
-            });
+            };
             // A newer version may have raised the schema in this log.
-            check(self.replica.look(|state| state.schema))
-                .map_err(|error| StorageIOError::apply(entry.log_id, AnyError::new(&error)))?;
+            check(self.replica.look(|state| state.schema))?;
+            if let Some(responder) = responder {
+                responder.send(outcomes);
+            }
         }
-        Ok(outcomes)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
         let meta = SnapshotMeta {
             last_log_id: self.applied,
             last_membership: self.membership.clone(),
-            snapshot_id: self.applied.map_or(0, |it| it.index).to_string(),
         };
         let log = self.log.clone();
         SnapshotWriter { log, meta }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Stored<Box<Vec<u8>>> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<NodeId, BasicNode>,
-        snapshot: Box<Vec<u8>>,
-    ) -> Stored<()> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> io::Result<()> {
         let stand = match read(&snapshot) {
-            Ok(stand) => keep(&self.log, meta, *snapshot).await.map(|()| stand),
-            Err(error) => Err(StorageIOError::read_snapshot(None, error).into()),
+            Ok(stand) => keep(&self.log, meta, snapshot).await.map(|()| stand),
+            Err(error) => Err(error),
         };
         let stand = stand.inspect_err(|_| self.log.give_up_snapshot())?;
         self.applied = meta.last_log_id;
@@ -205,20 +184,13 @@ impl RaftStateMachine<Types> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Stored<Option<Snapshot<Types>>> {
-        let failed = |error| StorageIOError::read_snapshot(None, error);
-        let Some(bytes) = self
-            .log
-            .raw_fact(SNAPSHOT)
-            .map_err(|it| failed(AnyError::new(&it)))?
-        else {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let stored = self.log.raw_fact(SNAPSHOT).map_err(io::Error::other)?;
+        let Some(snapshot) = stored else {
             return Ok(None);
         };
-        let meta = read_meta(&bytes).map_err(|it| failed(AnyError::new(&it)))?;
-        Ok(Some(Snapshot {
-            meta,
-            snapshot: Box::new(bytes),
-        }))
+        let meta = read_meta(&snapshot)?;
+        Ok(Some(Snapshot { meta, snapshot }))
     }
 }
 
@@ -226,23 +198,24 @@ impl RaftStateMachine<Types> for StateMachine {
 #[derive(Debug)]
 pub(super) struct SnapshotWriter {
     log: Log,
-    meta: SnapshotMeta<NodeId, BasicNode>,
+    meta: SnapshotMeta,
 }
 
 impl RaftSnapshotBuilder<Types> for SnapshotWriter {
-    async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let last = self.meta.last_log_id.map_or(0, |it| it.index);
         let built = with_copy(&self.log, last, |mut stand| {
             // A newer snapshot may have arrived from the leader meanwhile.
             if stand.meta.last_log_id < self.meta.last_log_id {
                 stand.meta = self.meta.clone();
             }
-            let bytes = encoding::encode(&stand, &stand.state).map_err(|it| AnyError::new(&it))?;
+            let bytes = encoding::encode(&stand, &stand.state)?;
             Ok((stand.meta, bytes))
         });
-        let (meta, bytes) = built.map_err(|it| StorageIOError::write_snapshot(None, it))?;
-        keep(&self.log, &meta, bytes.clone()).await?;
-        let snapshot = Box::new(bytes);
+        let (meta, snapshot) = built?;
+        keep(&self.log, &meta, snapshot.clone()).await?;
         Ok(Snapshot { meta, snapshot })
     }
 }
@@ -251,8 +224,8 @@ impl RaftSnapshotBuilder<Types> for SnapshotWriter {
 pub(super) fn with_copy<T>(
     log: &Log,
     last: u64,
-    work: impl FnOnce(Stand) -> Result<T, AnyError>,
-) -> Result<T, AnyError> {
+    work: impl FnOnce(Stand) -> io::Result<T>,
+) -> io::Result<T> {
     blocking(|| {
         let outcome = replay(log, last).and_then(work);
         crate::heap::trim();
@@ -261,9 +234,9 @@ pub(super) fn with_copy<T>(
 }
 
 /// The stored snapshot, with the entries up to the index `last` added to its state.
-pub(super) fn replay(log: &Log, last: u64) -> Result<Stand, AnyError> {
+pub(super) fn replay(log: &Log, last: u64) -> io::Result<Stand> {
     // Entries first: one is purged only after a snapshot that covers it is stored.
-    let entries = log.entries(..=last).map_err(|it| AnyError::new(&it))?;
+    let entries = log.entries(..=last).map_err(io::Error::other)?;
     let mut stand = load(log)?;
     let covered = stand.meta.last_log_id.map(|it| it.index);
     for entry in entries
@@ -279,28 +252,27 @@ pub(super) fn replay(log: &Log, last: u64) -> Result<Stand, AnyError> {
     Ok(stand)
 }
 
-fn load(log: &Log) -> Result<Stand, AnyError> {
-    let stored = log.raw_fact(SNAPSHOT).map_err(|it| AnyError::new(&it))?;
+fn load(log: &Log) -> io::Result<Stand> {
+    let stored = log.raw_fact(SNAPSHOT).map_err(io::Error::other)?;
     stored.map_or_else(|| Ok(Stand::default()), |it| read(&it))
 }
 
 /// Every version writes `meta` first, so the state need not be parsed.
-fn read_meta(snapshot: &[u8]) -> std::io::Result<SnapshotMeta<NodeId, BasicNode>> {
+fn read_meta(snapshot: &[u8]) -> io::Result<SnapshotMeta> {
     let mut json = encoding::json(snapshot)?;
-    std::io::BufRead::skip_until(&mut json, b':')?;
+    io::BufRead::skip_until(&mut json, b':')?;
     Ok(Deserialize::deserialize(
         &mut serde_json::Deserializer::from_reader(json),
     )?)
 }
 
-fn read(snapshot: &[u8]) -> Result<Stand, AnyError> {
-    let stand: Stand =
-        blocking(|| encoding::decode(snapshot)).map_err(|error| AnyError::new(&error))?;
-    stand.known().map_err(|error| AnyError::new(&error))
+fn read(snapshot: &[u8]) -> io::Result<Stand> {
+    let stand: Stand = blocking(|| encoding::decode(snapshot))?;
+    check(stand.state.schema).map(|()| stand)
 }
 
-async fn keep(log: &Log, meta: &SnapshotMeta<NodeId, BasicNode>, snapshot: Vec<u8>) -> Stored<()> {
+async fn keep(log: &Log, meta: &SnapshotMeta, snapshot: Vec<u8>) -> io::Result<()> {
     let index = meta.last_log_id.map_or(0, |it| it.index);
     let kept = log.keep_snapshot(index, snapshot).await;
-    kept.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)).into())
+    kept.map_err(io::Error::other)
 }
