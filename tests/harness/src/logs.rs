@@ -35,13 +35,12 @@ pub(crate) fn keep_and_check(directory: &Path) {
     );
 }
 
-/// `None` unless this is a test program, which Cargo puts in `TARGET/PROFILE/deps`.
+/// `None` unless this is a test program.
 fn destination(directory: &Path) -> Option<PathBuf> {
     let program = env::current_exe().ok()?;
-    let deps = program.parent().filter(|it| it.ends_with("deps"))?;
     let name = directory.to_string_lossy().replace('/', "-");
     Some(
-        deps.parent()?
+        crate::server::profile_of_test(&program)?
             .with_file_name("test-logs")
             .join(name.trim_start_matches('-')),
     )

@@ -451,12 +451,20 @@ pub fn binary() -> Result<PathBuf> {
     built("glidefs")
 }
 
-/// A binary that the same build put beside this one.
+/// Cargo puts a test program in `TARGET/PROFILE/build/PACKAGE/HASH/out`. Returns `TARGET/PROFILE`.
+pub(crate) fn profile_of_test(program: &Path) -> Option<&Path> {
+    let build = program.ancestors().nth(4)?;
+    build.parent().filter(|_| {
+        build.ends_with("build") && program.parent().is_some_and(|it| it.ends_with("out"))
+    })
+}
+
+/// A binary of the same build as this program.
 pub fn built(name: &str) -> Result<PathBuf> {
     let own = std::env::current_exe()?;
-    let beside = own.ancestors().skip(1).take(2);
-    let mut candidates = beside.map(|folder| folder.join(name));
-    candidates
+    let folders = profile_of_test(&own).into_iter().chain(own.parent());
+    folders
+        .map(|folder| folder.join(name))
         .find(|path| path.is_file())
         .with_context(|| format!("no {name} binary: build it (cargo build --workspace --bins)"))
 }
