@@ -24,9 +24,8 @@ use blixard_api::client::{Client, ClientError};
 use blixard_api::config::RaftConfig;
 use blixard_api::model::NodeId;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
-use openraft::metrics::RaftServerMetrics;
 use openraft::rt::WatchReceiver as _;
-use openraft::type_config::alias::{self, WatchReceiverOf};
+use openraft::type_config::alias;
 use openraft::{BasicNode, Config, ReadPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -504,8 +503,15 @@ impl Cluster {
         encoded.map_err(|error| AskError::unavailable(&error))
     }
 
-    pub(crate) fn server_metrics(&self) -> WatchReceiverOf<Types, RaftServerMetrics<Types>> {
-        self.raft.server_metrics()
+    pub(crate) fn leader_id(&self) -> Option<NodeId> {
+        self.raft.server_metrics().borrow_watched().current_leader
+    }
+
+    /// Returns when the leader is not `known`, or Raft stops.
+    pub(crate) async fn leader_changed(&self, known: Option<NodeId>) {
+        let mut metrics = self.raft.server_metrics();
+        let changed = metrics.wait_until(|it| it.current_leader != known);
+        changed.await.ok();
     }
 
     /// The local state, which may be stale.
@@ -540,12 +546,12 @@ impl Cluster {
     }
 
     pub fn is_leader(&self) -> bool {
-        self.server_metrics().borrow_watched().current_leader == Some(self.me)
+        self.leader_id() == Some(self.me)
     }
 
     /// See [`State::steward`]. As with leaders, two nodes may briefly both believe it.
     pub fn is_steward(&self) -> bool {
-        let leader = self.server_metrics().borrow_watched().current_leader;
+        let leader = self.leader_id();
         leader.is_some_and(|it| self.known().look(|state| state.steward(it)) == self.me)
     }
 

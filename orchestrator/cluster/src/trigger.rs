@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use openraft::rt::WatchReceiver as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -58,12 +57,12 @@ impl<'a> Trigger<'a> {
     pub async fn next(&mut self) {
         let (cluster, pause, (revision, leader)) = (self.cluster, self.pause, self.seen);
         let is_idle = std::mem::take(&mut self.is_idle);
-        let (mut revisions, mut metrics) = (cluster.known().changes(), cluster.server_metrics());
+        let mut revisions = cluster.known().changes();
         let changed = async {
             tokio::select! {
                 biased;
                 _ = revisions.wait_for(|it| *it != revision) => {}
-                _ = metrics.wait_until(|it| it.current_leader != leader) => {}
+                () = cluster.leader_changed(leader) => {}
             }
         };
         let due = async {
@@ -82,10 +81,7 @@ impl<'a> Trigger<'a> {
         let outcome = event.await;
         let pass = (Instant::now(), self.pass_max);
         cluster.passes.send_modify(|it| _ = it.insert(name, pass));
-        self.seen = (
-            *cluster.known().changes().borrow(),
-            cluster.server_metrics().borrow_watched().current_leader,
-        );
+        self.seen = (*cluster.known().changes().borrow(), cluster.leader_id());
         outcome
     }
 }
