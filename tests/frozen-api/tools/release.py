@@ -31,6 +31,8 @@ class Release:
         selection = ["--lib", *(f"--package={name}" for name in names)]
 
         self.metadata: dict[str, Path] = {}
+        # Cargo gives each crate its own directory, and rustc needs those of indirect dependencies too.
+        self.directories: set[Path] = set()
         output = self.cargo(
             "check", "--message-format=json-render-diagnostics", *selection
         )
@@ -39,6 +41,7 @@ class Release:
             files = message.get("filenames", [])
             if len(files) == 1 and files[0].endswith(".rmeta"):
                 self.metadata[message["target"]["name"]] = Path(files[0])
+            self.directories.update(Path(file).parent for file in files)
 
         self.cargo("doc", "--no-deps", *selection)
         self.docs: dict[str, Json] = {}
@@ -76,8 +79,8 @@ class Release:
         for dependency in MANIFEST["dependencies"]:
             crate = dependency.replace("-", "_")
             if file := self.metadata.get(crate):
-                command += [f"--extern={crate}={file}", f"-Ldependency={file.parent}"]
-        # Procedural macros are in the same directory as the metadata.
+                command.append(f"--extern={crate}={file}")
+        command += [f"-Ldependency={it}" for it in sorted(self.directories)]
         with tempfile.TemporaryDirectory() as directory:
             root = f'#[macro_use] #[path = "{CRATE}/src/pin.rs"] mod pin; mod pins;'
             Path(directory, "lib.rs").write_text(root)
