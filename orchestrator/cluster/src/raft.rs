@@ -188,7 +188,7 @@ impl Cluster {
             election_timeout_min: timeouts.election_min_ms,
             election_timeout_max: timeouts.election_max_ms,
             snapshot_policy: openraft::SnapshotPolicy::Never,
-            // A follower may have been restored from an older copy of its disk.
+            // If a follower has lost entries, the leader sends them again.
             allow_log_reversion: Some(true),
             backoff: Some("200ms ...500ms".to_owned()),
             ..Config::default()
