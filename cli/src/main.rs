@@ -351,7 +351,7 @@ impl From<ClientError> for Failure {
                 "cannot use the node at {error}; use sudo, or `blixard login` with a token"
             )),
             ClientError::Unreachable { .. } => Self::unusable(format!(
-                "cannot reach a node at {error}; start it with `blixard cluster init` (add its -c or --data if it has one), or pass --socket"
+                "cannot reach a node at {error}; if it runs as a service, wait a few seconds or see `systemctl status blixardd`. Otherwise start it with `blixard cluster init` (add its -c or --data if it has one), or pass --socket"
             )),
         }
     }

@@ -131,6 +131,13 @@ fn a_long_data_directory_works_and_a_failed_init_leaves_no_process() -> Result<(
         "pgrep -af \"$PWD/failed\" || echo none left",
         "none left",
     );
+    // On a host whose service is still starting, `cluster init` would create a second cluster.
+    expect(
+        &cluster,
+        "blixard --socket failed/blixard.sock vm list",
+        2,
+        "systemctl status blixardd",
+    );
 
     let data = format!("$PWD/{}", "long".repeat(30));
     let create = format!(
