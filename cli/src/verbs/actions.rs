@@ -227,10 +227,16 @@ impl<'a> Shared<'a> {
         {
             blixard_api::written::restore_class(&mut spec);
         }
+        let has_tls = !spec["tls"].is_null() || spec["acme"] == true;
+        let has_default_port = kind == INGRESS && spec["listen"] == if has_tls { 443 } else { 80 };
         for path in self.all::<String>(UNSET) {
             crate::vm::unset(&mut spec, &in_spec(kind, path)).ok_or_else(|| {
                 Failure::unusable(format!("{} `{name}` has no `{path}`", kind.0.name))
             })?;
+        }
+        // The cluster fills in the default again, so the port follows a change between HTTP and HTTPS.
+        if has_default_port {
+            spec["listen"] = Value::Null;
         }
         for (path, text) in self.all::<(String, String)>(SET) {
             // A response has the image as the source of the first disk.

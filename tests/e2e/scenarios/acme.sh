@@ -30,10 +30,12 @@ blixard ingress delete shop
 blixard ingress create shop --host shop.example.com --service web --acme
 eventually prints "$serial" served 1
 
-step 'another team uses the same account'
+step 'another team turns on HTTPS for its route, and uses the same account'
 blixard namespace create team
 blixard -n team service create web -l app=web -p 80
-blixard -n team ingress create blog --host blog.example.com --service web --acme
+blixard -n team ingress create blog --host blog.example.com --service web
+blixard -n team ingress update blog --set acme=true
+json_matches '.listen == 443' blixard -n team --json ingress show blog
 eventually prints 2 grep -c 'Issued certificate' pebble-14000.log
 prints 1 sh -c 'ls n1/acme-*.json | wc -l'
 
@@ -41,6 +43,12 @@ step 'a failed validation is reported'
 blixard ingress create nowhere --host nowhere.example.com --listen 8443 --service web --acme
 eventually json_matches 'any(.[]; .check == "certificates" and (.advice | test("nowhere.*ACME order failed.*port 443")))' \
     sh -c 'blixard --json doctor || true'
+
+step 'only a default port follows the protocol'
+blixard ingress update nowhere --set acme=false
+json_matches '.listen == 8443' blixard --json ingress show nowhere
+blixard -n team ingress update blog --set acme=false --unset tls
+json_matches '.listen == 80' blixard -n team --json ingress show blog
 
 step 'the certificate survives a power cut of both nodes, without the authority'
 kill "$AUTHORITY"
