@@ -26,12 +26,13 @@ start_site() {
 }
 
 check_peer() {
+    east blixard volume create data --class rbd --size 16M
+    refuses 'blixard storage pool peer blixard-rbd' east blixard volume mirror enable data
     east blixard storage pool peer blixard-rbd --site east >token
     west blixard storage pool peer blixard-rbd --site west --token-file token
 }
 
 check_enable() {
-    east blixard volume create data --class rbd --size 16M
     east mirror_matches '.is_enabled == false'
     east blixard volume mirror enable data --interval 1
     east create_vm

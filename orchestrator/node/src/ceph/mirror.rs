@@ -31,6 +31,12 @@ impl Ceph {
         let (command, interval) = match action {
             MirrorAction::Status => return Ok(()),
             MirrorAction::Enable { interval_minutes } => {
+                let pool = &image.pool;
+                if self.json(&format!("rbd mirror pool info {pool}")).await?["mode"] == "disabled" {
+                    return Err(io::Error::other(format!(
+                        "pool `{pool}` is not paired with another site; run `blixard storage pool peer {pool}` at both sites"
+                    )));
+                }
                 (format!("enable {image} snapshot"), Some(interval_minutes))
             }
             MirrorAction::Promote {
