@@ -387,6 +387,34 @@ fn a_rollback_that_races_the_deletion_of_its_snapshot_leaves_the_vm_able_to_star
 }
 
 #[test]
+fn a_snapshot_of_a_stopped_vm_survives_a_change_of_labels_and_is_not_torn_by_a_start() {
+    let (wrong, _) = play_script(0, Planted::Nothing, async |play| {
+        play.stage.set_latency(Some(10));
+        play.set_up().await;
+        for round in 0..12_u32 {
+            let (key, new) = (name(&format!("old{round}x")), name(&format!("new{round}x")));
+            let (vm, node) = prepare(play, Kind::Snapshot, key.as_str()).await;
+            assert!(play.ask(want(key.clone(), Wanted::Stopped)).await);
+            settle(play).await;
+            let is_start = round % 2 == 1;
+            let snapshot = start(play, Kind::Snapshot, &vm, node, &new);
+            sleep(STEP * (round / 2)).await;
+            let mut spec = vm.spec.clone();
+            spec.labels.insert(name("tier"), name("db"));
+            assert!(play.ask(Command::Change { spec }).await);
+            assert!(!is_start || play.ask(want(key.clone(), Wanted::Running)).await);
+            let outcome = snapshot.await.unwrap();
+            assert!(is_start || outcome.is_ok(), "round {round}: {outcome:?}");
+            let state = settle(play).await;
+            let is_done = check(play, &state, Kind::Snapshot, &vm, &new);
+            assert_eq!(is_done, outcome.is_ok());
+            assert!(play.ask(want(key, Wanted::Deleted)).await);
+        }
+    });
+    assert_eq!(wrong, [""; 0]);
+}
+
+#[test]
 fn a_vm_that_is_deleted_during_a_fork_leaves_no_temporary_snapshot() {
     let (wrong, _) = play_script(0, Planted::Nothing, async |play| {
         play.set_up().await;

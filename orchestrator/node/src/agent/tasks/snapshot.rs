@@ -27,6 +27,8 @@ use crate::storage::Storage;
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// A slower copy of the memory is cancelled, so that the guest continues.
 const COPY_MB_PER_S_MIN: u64 = 20;
+/// Attempts to snapshot the disks of an idle VM while others keep changing it.
+const IDLE_ATTEMPTS_MAX: u32 = 5;
 const RESET_WAIT_MAX: Duration = Duration::from_secs(5);
 const SILENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -218,12 +220,24 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
+    /// Only an unchanged revision proves that the VM has not run meanwhile. So even a new label means another attempt.
     async fn snapshot_idle(&self, vm: &Vm, disks: &[Name], name: &str) -> Result<(), StepError> {
-        self.snapshot_each(disks, name).await?;
-        match self.find_vm(&vm.spec.name).await?.changed == vm.changed {
-            true => Ok(()),
-            false => Err(changing(&vm.spec.name)),
+        let (key, mut revision) = (&vm.spec.name, vm.changed);
+        for attempt in 1.. {
+            self.snapshot_each(disks, name).await?;
+            let now = self.find_vm(key).await?;
+            if now.changed == revision {
+                return Ok(());
+            }
+            if attempt == IDLE_ATTEMPTS_MAX || !is_still_idle(vm, &now) {
+                break;
+            }
+            revision = now.changed;
+            for disk in disks {
+                self.snapshots().remove_if_present(disk, name).await?;
+            }
         }
+        Err(changing(key))
     }
 
     async fn snapshot_paused(&self, vm: &Vm, disks: &[Name], name: &str) -> Result<(), StepError> {
@@ -377,4 +391,19 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             false => Ok(()),
         }
     }
+}
+
+/// Whether a snapshot that was planned for `before` still fits the VM. The VM may have gained disks.
+fn is_still_idle(before: &Vm, now: &Vm) -> bool {
+    let life = |it: &Vm| {
+        let (created_ms, started) = (it.guest.created_ms, it.guest.started);
+        (created_ms, started, it.wanted, it.phase, it.placement)
+    };
+    life(now) == life(before)
+        && now.memory == before.memory
+        && before
+            .spec
+            .disks
+            .iter()
+            .all(|it| now.spec.disks.contains(it))
 }
