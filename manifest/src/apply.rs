@@ -2,12 +2,14 @@
 //!
 //! The writes are sent one at a time, because uploads and waits come between them.
 
+pub(crate) mod request;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::apply::{Action, ApplyRequest, Declaration, Outcome};
 use blixard_api::client::ClientError;
 use blixard_api::image::ImageRef;
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use serde_json::json;
 
 use crate::image::{base, import};
@@ -254,11 +256,7 @@ impl<'a, C: Cluster> Apply<'a, C> {
     }
 
     async fn send(&self, request: &ApplyRequest) -> Result<Vec<Outcome>, ManifestError> {
-        match self
-            .cluster
-            .call(Method::POST, "/v1/apply", Some(&json!(request)))
-            .await
-        {
+        match request::send(self.cluster, &json!(request)).await {
             Err(error) if error.is_absent() => Err(ManifestError::Failed(format!(
                 "{error}. If this node runs version 0.2.0 or older, upgrade its blixardd first"
             ))),

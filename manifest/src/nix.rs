@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use blixard_api::apply::{Action, Outcome};
+use blixard_api::apply::Action;
 use blixard_api::definition::VmDefinition;
 use blixard_api::resources::Done;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -102,9 +102,7 @@ pub async fn lacks_default_network(
         Some(network) => {
             // Unlike a read, a dry run never finds the network of another namespace.
             let request = json!({"dry_run": true, "resources": [{"kind": "network", "spec": {"name": network}}]});
-            let plan: Vec<Outcome> = cluster
-                .call(hyper::Method::POST, "/v1/apply", Some(&request))
-                .await?;
+            let plan = crate::apply::request::send(cluster, &request).await?;
             Ok(plan.iter().any(|it| it.action == Action::Create))
         }
         None => Ok(false),

@@ -5,7 +5,6 @@
 use std::path::Path;
 use std::process::Command;
 
-use blixard_api::apply::Outcome;
 use blixard_api::definition::{Share, VmSettings};
 use blixard_api::error::ErrorCode;
 use blixard_api::image::{FROM_PREFIX, Image, flake_command_line};
@@ -147,10 +146,7 @@ async fn boots_flake_images(cluster: &impl Cluster) -> Result<bool, ManifestErro
     let name = "flake-probe-7f3a9c";
     let vm = json!({"name": name, "disks": [{"name": name}], "flake_notes": ["probe"]});
     let request = json!({"dry_run": true, "resources": [{"kind": "vm", "spec": vm}]});
-    let plan: Vec<Outcome> = match cluster
-        .call(Method::POST, "/v1/apply", Some(&request))
-        .await
-    {
+    let plan = match crate::apply::request::send(cluster, &request).await {
         Err(error) if error.is_absent() => return Ok(false),
         plan => plan?,
     };
