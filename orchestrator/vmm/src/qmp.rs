@@ -1,5 +1,9 @@
 //! A QEMU Machine Protocol (QMP) client: line-delimited JSON over a Unix socket.
+//!
+//! If a client disconnects during a command, QEMU sends the response to the next client. Each command therefore has an ID, and
+//! responses with another ID are skipped.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -128,15 +132,16 @@ pub(super) async fn give(
     name: &str,
     file: BorrowedFd<'_>,
 ) -> io::Result<Value> {
-    let command = json!({"execute": "getfd", "arguments": {"fdname": name}});
-    socket::give(lines.get_ref(), format!("{command}\n").as_bytes(), file).await?;
-    answer(lines).await
+    let (id, line) = encode("getfd", json!({"fdname": name}));
+    socket::give(lines.get_ref(), line.as_bytes(), file).await?;
+    answer(lines, &id).await
 }
 
 /// The response has `fdset-id`.
 async fn add_fd(lines: &mut BufReader<UnixStream>, file: BorrowedFd<'_>) -> io::Result<Value> {
-    socket::give(lines.get_ref(), b"{\"execute\": \"add-fd\"}\n", file).await?;
-    answer(lines).await
+    let (id, line) = encode("add-fd", json!({}));
+    socket::give(lines.get_ref(), line.as_bytes(), file).await?;
+    answer(lines, &id).await
 }
 
 pub(super) async fn say(
@@ -144,20 +149,28 @@ pub(super) async fn say(
     command: &str,
     arguments: Value,
 ) -> io::Result<Value> {
-    let document = json!({"execute": command, "arguments": arguments});
-    lines.write_all(format!("{document}\n").as_bytes()).await?;
-    answer(lines).await
+    let (id, line) = encode(command, arguments);
+    lines.write_all(line.as_bytes()).await?;
+    answer(lines, &id).await
 }
 
-async fn answer(lines: &mut BufReader<UnixStream>) -> io::Result<Value> {
+/// Returns a new ID and the command's line. The ID is random, because the previous client can be an earlier daemon.
+fn encode(command: &str, arguments: Value) -> (String, String) {
+    let id = format!("{:016x}", RandomState::new().hash_one(command));
+    let mut document = json!({"execute": command, "id": id});
+    document["arguments"] = arguments;
+    (id, format!("{document}\n"))
+}
+
+async fn answer(lines: &mut BufReader<UnixStream>, id: &str) -> io::Result<Value> {
     loop {
         let mut said = hear(lines).await?;
-        if let Some(why) = said["error"]["desc"].as_str() {
-            return Err(io::Error::other(why.to_owned()));
-        }
-        // Skip asynchronous events.
-        if said.get("return").is_some() {
-            return Ok(said["return"].take());
+        // Events have no ID.
+        if said["id"] == id {
+            return match said["error"]["desc"].as_str() {
+                Some(why) => Err(io::Error::other(why.to_owned())),
+                None => Ok(said["return"].take()),
+            };
         }
     }
 }
@@ -172,4 +185,50 @@ async fn hear(lines: &mut BufReader<UnixStream>) -> io::Result<Value> {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(serde_json::from_str(&line)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{CWD, Mode, mkfifoat};
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::unix::pipe;
+
+    use super::*;
+
+    #[test_attributes::tier(standard)]
+    #[test_attributes::requires("qemu-system-x86_64")]
+    #[tokio::test]
+    async fn the_response_to_an_abandoned_command_is_not_taken_for_the_next_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let (directory, fifo) = (directory.path(), directory.path().join("fifo"));
+        let listener = std::os::unix::net::UnixListener::bind(directory.join("qmp")).unwrap();
+        let _qemu = tokio::process::Command::new("qemu-system-x86_64")
+            .args(["-S", "-nodefaults", "-display", "none", "-m", "16"])
+            .args(["-chardev", "socket,id=qmp,fd=0,server=on,wait=off"])
+            .args(["-mon", "qmp,mode=control"])
+            .stdin(std::os::fd::OwnedFd::from(listener))
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        mkfifoat(CWD, &fifo, Mode::RWXU).unwrap();
+        let mut options = pipe::OpenOptions::new();
+        let mut pipe = options.read_write(true).open_receiver(&fifo).unwrap();
+
+        // The pipe holds less than this, so the command runs until the test has read the rest.
+        let mut memory = vec![0; 4 << 20];
+        let dump = format!("pmemsave 0 {} \"{}\"", memory.len(), fifo.display());
+        let dump = json!({"command-line": dump});
+        tokio::select! {
+            dumped = tell(directory, "human-monitor-command", dump) => panic!("{dumped:?}"),
+            read = pipe.read_exact(&mut memory[..1]) => assert_eq!(read.unwrap(), 1),
+        }
+        let mut lines = BufReader::new(connect(directory, "qmp").await.unwrap());
+        assert!(hear(&mut lines).await.unwrap()["QMP"].is_object());
+        pipe.read_exact(&mut memory[1..]).await.unwrap();
+
+        let negotiated = say(&mut lines, "qmp_capabilities", json!({})).await;
+        assert_eq!(negotiated.unwrap(), json!({}));
+        let status = say(&mut lines, "query-status", json!({})).await;
+        assert_eq!(status.unwrap()["status"], "prelaunch");
+    }
 }
