@@ -1,6 +1,7 @@
 //! Handles control requests, each in its own task.
 
 use std::cell::Cell;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -256,8 +257,11 @@ pub(super) fn list<W: World>(registry: &Registry<W>) -> Vec<ExportDocument> {
     let mut known: BTreeSet<String> = documents.iter().map(|d| d.name.clone()).collect();
     // For a volume that was deleted here, the log keeps only the name.
     let is_over = |local: &LocalVolume| local.epoch == Epoch(0) && local.last == Seq(0);
-    let locals = registry.context().cache.volumes().into_iter();
-    for local in locals.filter(|local| local.attached || !is_over(local)) {
+    let mut locals = registry.context().cache.volumes();
+    locals.retain(|local| local.attached || !is_over(local));
+    // Several volumes can have one name. A caller that finds no unpublished writes here may give them up.
+    locals.sort_by_key(|local| Reverse((local.attached, is_ahead(local), local.epoch)));
+    for local in locals {
         if known.insert(local.name.clone()) {
             let mut document = of_parts(&local.name, Some(&local), None);
             let meter = registry.context().meters.known(&local.name);

@@ -107,8 +107,13 @@ pub(super) fn is_salvage<W: World>(registry: &Registry<W>, local: &LocalVolume) 
     // Another volume may have the name by now.
     let is_it = |it: &Rc<Export<W>>| it.local().is_some_and(|held| held.id() == local.id);
     let export = registry.get(&local.name).filter(is_it);
-    let serves = export.is_some_and(|it| matches!(it.role(), Role::ReadWrite | Role::Leaving));
-    local.last > local.published && !local.attached && !serves
+    let is_stranded = match export.map(|it| it.role()) {
+        Some(Role::ReadWrite | Role::Leaving) => false,
+        // A group is fenced at once, but the log ends its members' epochs one by one.
+        Some(Role::Fenced) => true,
+        _ => !local.attached,
+    };
+    local.last > local.published && is_stranded
 }
 
 async fn read<W: World>(cut: &Cut<W>, pages: PageRange) -> Answer<(Vec<u8>, Vec<Missing>)> {

@@ -19,6 +19,8 @@ mod node;
 mod orders;
 #[path = "shard/regroup.rs"]
 mod regroup;
+#[path = "shard/salvage.rs"]
+mod salvage;
 #[path = "shard/sessions.rs"]
 mod sessions;
 #[path = "shard/shared_cache.rs"]
