@@ -287,20 +287,17 @@ impl Storage for GlideFs {
     }
 
     async fn stranded_bytes(&self, export: &Name) -> Result<u64, DiskError> {
-        if !self.has_unpublished(export).await {
-            return Ok(0);
-        }
         // The drain also makes GlideFS notice that it was fenced.
-        let Err(error) = self.drain(export).await else {
-            return Ok(0);
+        let failure = match self.has_unpublished(export).await {
+            true => self.drain(export).await.err(),
+            false => None,
         };
-        match salvage::find(self, export)
-            .await
-            .map_err(|error| broken(export, &error))?
-        {
-            Some(salvage) => Ok(salvage.dirty_bytes.max(1)),
-            None if error.is_final => Ok(0),
-            None => Err(error),
+        // Look in any case, because a prepared export reports no unpublished writes even if it has salvage.
+        let salvage = salvage::find(self, export).await;
+        match (salvage.map_err(|error| broken(export, &error))?, failure) {
+            (Some(salvage), _) => Ok(salvage.dirty_bytes.max(1)),
+            (None, Some(error)) if !error.is_final => Err(error),
+            (None, _) => Ok(0),
         }
     }
 

@@ -36,15 +36,16 @@ pub(super) fn discard(export: &Name) -> Call<ExportDocument> {
     })
 }
 
-/// The salvage of the volume that has this name now.
+/// The salvage of the volume that has this name now. Needs the store only if the name has any.
 pub(super) async fn find(glidefs: &GlideFs, export: &Name) -> io::Result<Option<SalvageDocument>> {
+    let all = glidefs.call(server::salvage()).await;
+    let all = all.map_err(io::Error::other)?;
+    if all.iter().all(|it| it.export != export.as_str()) {
+        return Ok(None);
+    }
     let current = glidefs.status(export).await;
     let current = current.map_err(io::Error::other)?;
-    let all = glidefs.call(server::salvage()).await;
-    Ok(all
-        .map_err(io::Error::other)?
-        .into_iter()
-        .find(|it| current.volume == it.id))
+    Ok(all.into_iter().find(|it| current.volume == it.id))
 }
 
 /// Writes the salvage to `target`, at its original offsets.
@@ -159,4 +160,50 @@ async fn save(glidefs: &Client, listing: SalvageRanges, path: PathBuf) -> io::Re
             .try_for_each(|it| File::open(it)?.sync_all())
     };
     tokio::task::spawn_blocking(finish).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use blixard_api::client::Address;
+    use glidefs_client::types::IoDocument;
+    use serde_json::json;
+
+    use super::*;
+    use crate::storage::Storage;
+
+    #[tokio::test]
+    async fn a_prepared_export_does_not_hide_its_salvage() {
+        let export = json!({
+            "name": "db", "volume": "new", "role": "prepared", "size_bytes": 1 << 20, "epoch": 3, "owner": "n2", "clients": 0,
+            "dirty_bytes": 0, "dirty_age_ms": 0, "published_seq": 9, "published_at": "", "last_seq": 9, "io": IoDocument::default(),
+        });
+        let salvage = |id: &str, dirty_bytes: u64| {
+            json!({
+                "id": id, "export": "db", "size_bytes": 1 << 20, "epoch": 2, "first_seq": 5, "last_seq": 6, "dirty_bytes": dirty_bytes,
+            })
+        };
+        let api = Router::new()
+            .route("/api/exports", get(Json(json!([export]))))
+            .route("/api/exports/db", get(Json(export)))
+            .route(
+                "/api/salvage",
+                get(Json(json!([salvage("old", 4096), salvage("new", 8192)]))),
+            );
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("api.sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        tokio::spawn(axum::serve(listener, api).into_future());
+        let api = Client {
+            address: Address::Unix(socket.clone()),
+            token: None,
+        };
+        let glidefs = GlideFs { api, socket };
+
+        for (export, bytes) in [("db", 8192), ("web", 0)] {
+            let stranded = glidefs.stranded_bytes(&export.parse().unwrap()).await;
+            assert_eq!(stranded.unwrap(), bytes, "{export}");
+        }
+    }
 }
