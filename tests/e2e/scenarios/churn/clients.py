@@ -205,10 +205,12 @@ class Client:
         self.send("resize", words, [vm], effects, may_boot=True)
 
     def attach(self, vm):
+        """A live attach records the disk first, and removes it if a later step fails."""
         if len(self.vm["spec"]["disks"]) < DISKS_MAX:
             disk = self.pick(self.free_volumes())
             effects = vm_effects(vm, {f"disk/{disk}": True, "disk-count": UNKNOWN})
-            self.change_disk("attach", f"{disk} {vm}", disk, effects)
+            undo = vm_effects(vm, {f"disk/{disk}": None})
+            self.change_disk("attach", f"{disk} {vm}", disk, effects, undo=undo)
 
     def detach(self, vm):
         """Without a guest agent, a detach needs a reboot."""
@@ -222,13 +224,13 @@ class Client:
         size = next(sizes_mb)
         self.change_disk("grow", f"{disk} {size}M", disk, {f"volume/{disk}": size})
 
-    def change_disk(self, verb, arguments, disk, effects, must_restart=False):
+    def change_disk(self, verb, arguments, disk, effects, must_restart=False, **more):
         vm, words = self.vm["name"], f"volume {verb} {arguments}"
         if must_restart := must_restart or self.vm["wanted"] == "suspended":
             words += " --restart"
             effects |= wanted(vm, UNKNOWN)
         with claim(disk):
-            self.send(verb, words, [vm, disk], effects, may_boot=must_restart)
+            self.send(verb, words, [vm, disk], effects, may_boot=must_restart, **more)
 
     def copy_disk(self, vm):
         """Makes a standalone volume with a known count. No guest writes to it."""

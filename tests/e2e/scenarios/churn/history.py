@@ -53,6 +53,8 @@ class Command(Event):
     subjects: tuple = ()
     # Its writes to the model.
     effects: dict = field(default_factory=dict)
+    # The writes that revert those, if it fails after they have become visible.
+    undo: dict = field(default_factory=dict)
     # What it copies into its first subject.
     origin: Origin | None = None
     may_boot: bool = False

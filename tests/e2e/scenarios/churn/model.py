@@ -94,7 +94,8 @@ def replay(key):
     A listing also counts as a write, so that an uncertain outcome cannot change later.
     """
     writes, wrong = [Write(-math.inf, -math.inf, UNKNOWN, True)], []
-    writes += filter(None, (write_of(it, key) for it in list(history.commands)))
+    for command in list(history.commands):
+        writes += writes_of(command, key)
     for listing in [it for it in listings if fnmatchcase(key, it.scope)]:
         value = listing.values.get(key)
         allowed = possible(writes, listing.began, listing.ended)
@@ -105,12 +106,13 @@ def replay(key):
     return writes, wrong
 
 
-def write_of(command, key):
+def writes_of(command, key):
     """Of the command's effects that match the key, the last one counts."""
-    values = [it for keys, it in command.effects.items() if fnmatchcase(key, keys)]
-    if not values:
-        return None
-    return Write(command.began, command.over, values[-1], command.is_acknowledged)
+    is_certain = command.is_acknowledged
+    values = [it for keys, it in command.effects.items() if fnmatchcase(key, keys)][-1:]
+    if not is_certain and key in command.undo:
+        values.append(command.undo[key])
+    return [Write(command.began, command.over, it, is_certain) for it in values]
 
 
 def possible(writes, began, ended):
