@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use blockcache::{CacheError, CacheVolume, Id, LocalVolume};
 use glidefs_volume::{MaintenanceReport, Members, Volume, VolumeError};
-use world::race::{First, any, race};
+use world::race::{First, any, join_all, race};
 use world::{Instant, World};
 
 use crate::backoff::Backoff;
@@ -576,10 +576,9 @@ impl<W: World> Syncer<W> {
         }
     }
 
+    /// All at once, so that no member counts as attached while another waits for the disk.
     async fn give_up_epochs(&self) {
-        for member in &self.members {
-            member.give_up_epoch().await;
-        }
+        join_all(self.members.iter().map(Member::give_up_epoch).collect()).await;
     }
 
     /// Logs temporary and lasting failures separately, so that an outage does not hide credentials that expire during

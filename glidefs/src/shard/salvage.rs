@@ -109,7 +109,7 @@ pub(super) fn is_salvage<W: World>(registry: &Registry<W>, local: &LocalVolume) 
     let export = registry.get(&local.name).filter(is_it);
     let is_stranded = match export.map(|it| it.role()) {
         Some(Role::ReadWrite | Role::Leaving) => false,
-        // A group is fenced at once, but the log ends its members' epochs one by one.
+        // A full log may have to wait before it can end the epoch.
         Some(Role::Fenced) => true,
         _ => !local.attached,
     };

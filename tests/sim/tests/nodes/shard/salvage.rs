@@ -56,6 +56,10 @@ fn every_member_has_salvage_as_soon_as_its_group_is_fenced() {
             while a.get("log").await.role != "fenced" {
                 sim.sleep(Duration::from_micros(100)).await;
             }
+            // Without clients, the fenced exports close.
+            if seed % 2 == 1 {
+                devices.clear();
+            }
             let salvage = a.salvage().await;
             assert_eq!(salvage.len(), MEMBERS.len(), "seed {seed}: {salvage:?}");
             for member in &salvage {
