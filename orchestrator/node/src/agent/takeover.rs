@@ -5,7 +5,7 @@ use blixard_api::model::{DiskSpec, Generation, Name};
 
 use super::guard::FENCE_WAIT;
 use super::{Agent, StepError};
-use crate::storage::Storage;
+use crate::storage::{DiskError, Storage};
 use orchestrator_state::{
     ArchiveChange, FailoverChange, Salvage, SalvageStage, State, Vm, archived_disk,
 };
@@ -150,9 +150,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     /// The cache keeps the writes until the state says that the forks have them.
     async fn save_one(&self, id: u64, salvage: &Salvage) -> Result<(), StepError> {
+        let bytes_of = |index: usize| self.disks.stranded_bytes(&salvage.exports[index].0);
+        let sizes = stranded_sizes(salvage.exports.len(), bytes_of).await?;
         let mut stranded = Vec::new();
-        for (index, (export, is_at_risk)) in salvage.exports.iter().enumerate() {
-            let bytes = self.disks.stranded_bytes(export).await?;
+        for (index, ((export, is_at_risk), bytes)) in salvage.exports.iter().zip(sizes).enumerate()
+        {
             // After a completed takeover, a replicated disk has all of its flushed writes.
             let is_needed = *is_at_risk || salvage.stage == SalvageStage::Begun;
             stranded.extend((bytes > 0).then_some((index, export, bytes, is_needed)));
@@ -188,5 +190,38 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             self.disks.drop_stranded(export).await?;
         }
         self.commit(ArchiveChange::SalvageDropped(id)).await
+    }
+}
+
+/// The stranded bytes of each of a VM's disks. The old guest may still run, and can write to a disk that was found clean. Finding
+/// any stranded writes fences the whole group, so a second pass is complete.
+async fn stranded_sizes<F: Future<Output = Result<u64, DiskError>>>(
+    count: usize,
+    bytes_of: impl Fn(usize) -> F,
+) -> Result<Vec<u64>, DiskError> {
+    let mut sizes = vec![0; count];
+    for _ in 0..2 {
+        for (index, size) in sizes.iter_mut().enumerate() {
+            *size = bytes_of(index).await?;
+        }
+        if sizes.iter().all(|it| *it == 0) {
+            break;
+        }
+    }
+    Ok(sizes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_to_a_disk_that_was_found_clean_is_saved_with_the_others() {
+        let has_written = Cell::new(false);
+        // The guest writes to both disks just after the first has been checked.
+        let bytes_of = |_| std::future::ready(Ok(4096 * u64::from(has_written.replace(true))));
+        assert_eq!(stranded_sizes(2, bytes_of).await.unwrap(), [4096, 4096]);
     }
 }

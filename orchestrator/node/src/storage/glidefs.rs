@@ -68,6 +68,22 @@ impl GlideFs {
         self.call(api(export).get()).await
     }
 
+    /// The status of the volume that has this name now, which may be a tombstone.
+    pub(super) async fn current_status(
+        &self,
+        export: &Name,
+    ) -> Result<Option<ExportDocument>, DiskError> {
+        match self.status(export).await {
+            // Only the cache knows the name, perhaps as that of an earlier volume. The store did not say what became of it.
+            Ok(it) if it.role == "closed" && it.published_at.is_empty() => {
+                Err(broken(export, &"its root cannot be read from the store"))
+            }
+            Ok(it) => Ok(Some(it)),
+            Err(error) if error.is_absent() => Ok(None),
+            Err(error) => Err(failed(export, &error)),
+        }
+    }
+
     /// The volume ID guards against reuse of the name. Unpublished writes are discarded too.
     async fn purge(&self, export: &Name, volume: String) -> Result<(), ClientError> {
         let how = DeleteQuery {
@@ -400,19 +416,11 @@ impl Storage for GlideFs {
     }
 
     async fn find(&self, disk: &Name) -> Result<Option<ExistingDisk>, DiskError> {
-        match self.status(disk).await {
-            Ok(export) if export.is_deleted() => Ok(None),
-            // Only the cache knows the name. The store did not say what became of the volume.
-            Ok(export) if export.role == "closed" && export.published_at.is_empty() => {
-                Err(broken(disk, &"its root cannot be read from the store"))
-            }
-            Ok(export) => Ok(Some(ExistingDisk {
-                parent: export.parent,
-                size_gb: export.size_bytes as f64 / GIB,
-            })),
-            Err(error) if error.is_absent() => Ok(None),
-            Err(error) => Err(failed(disk, &error)),
-        }
+        let export = self.current_status(disk).await?;
+        Ok(export.filter(|it| !it.is_deleted()).map(|it| ExistingDisk {
+            parent: it.parent,
+            size_gb: it.size_bytes as f64 / GIB,
+        }))
     }
 
     async fn set_salvage_aside(

@@ -43,9 +43,9 @@ pub(super) async fn find(glidefs: &GlideFs, export: &Name) -> io::Result<Option<
     if all.iter().all(|it| it.export != export.as_str()) {
         return Ok(None);
     }
-    let current = glidefs.status(export).await;
-    let current = current.map_err(io::Error::other)?;
-    Ok(all.into_iter().find(|it| current.volume == it.id))
+    let current = glidefs.current_status(export).await;
+    let current = current.map_err(|error| io::Error::other(error.why))?;
+    Ok(current.and_then(|current| all.into_iter().find(|it| it.id == current.volume)))
 }
 
 /// Writes the salvage to `target`, at its original offsets.
@@ -173,37 +173,46 @@ mod tests {
     use super::*;
     use crate::storage::Storage;
 
-    #[tokio::test]
-    async fn a_prepared_export_does_not_hide_its_salvage() {
+    /// A server that reports this status for `db`, and has salvage of two volumes of that name.
+    fn serve(directory: &Path, volume: &str, role: &str, published_at: &str) -> GlideFs {
         let export = json!({
-            "name": "db", "volume": "new", "role": "prepared", "size_bytes": 1 << 20, "epoch": 3, "owner": "n2", "clients": 0,
-            "dirty_bytes": 0, "dirty_age_ms": 0, "published_seq": 9, "published_at": "", "last_seq": 9, "io": IoDocument::default(),
+            "name": "db", "volume": volume, "role": role, "published_at": published_at, "size_bytes": 1 << 20, "epoch": 3, "owner": "n2",
+            "clients": 0, "dirty_bytes": 0, "dirty_age_ms": 0, "published_seq": 9, "last_seq": 9, "io": IoDocument::default(),
         });
-        let salvage = |id: &str, dirty_bytes: u64| {
+        let salvage = [("old", 4096), ("new", 8192)].map(|(id, dirty_bytes)| {
             json!({
                 "id": id, "export": "db", "size_bytes": 1 << 20, "epoch": 2, "first_seq": 5, "last_seq": 6, "dirty_bytes": dirty_bytes,
             })
-        };
+        });
         let api = Router::new()
             .route("/api/exports", get(Json(json!([export]))))
             .route("/api/exports/db", get(Json(export)))
-            .route(
-                "/api/salvage",
-                get(Json(json!([salvage("old", 4096), salvage("new", 8192)]))),
-            );
-        let directory = tempfile::tempdir().unwrap();
-        let socket = directory.path().join("api.sock");
+            .route("/api/salvage", get(Json(salvage)));
+        let socket = directory.join("api.sock");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         tokio::spawn(axum::serve(listener, api).into_future());
         let api = Client {
             address: Address::Unix(socket.clone()),
             token: None,
         };
-        let glidefs = GlideFs { api, socket };
+        GlideFs { api, socket }
+    }
 
+    #[tokio::test]
+    async fn a_prepared_export_does_not_hide_its_salvage() {
+        let directory = tempfile::tempdir().unwrap();
+        let glidefs = serve(directory.path(), "new", "prepared", "2026-01-01T00:00:00Z");
         for (export, bytes) in [("db", 8192), ("web", 0)] {
             let stranded = glidefs.stranded_bytes(&export.parse().unwrap()).await;
             assert_eq!(stranded.unwrap(), bytes, "{export}");
         }
+    }
+
+    #[tokio::test]
+    async fn without_the_store_an_earlier_volume_is_not_taken_for_the_current_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let glidefs = serve(directory.path(), "old", "closed", "");
+        let stranded = glidefs.stranded_bytes(&"db".parse().unwrap()).await;
+        assert!(!stranded.unwrap_err().is_final);
     }
 }
