@@ -297,6 +297,28 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn the_read_before_a_change_of_a_vm_waits_for_an_election() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let node = Api::from(Client {
+            address: Address::Tcp(listener.local_addr().unwrap().to_string()),
+            token: None,
+        });
+        tokio::spawn(async move {
+            for status in ["503 Service Unavailable", "404 Not Found"] {
+                let mut stream = listener.accept().await.unwrap().0;
+                assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+                let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        });
+        let context = crate::Context { node, json: false };
+        let found = crate::vm::look(&context, &"db".parse().unwrap()).await;
+        assert!(found.unwrap_err().is_absent());
+    }
+
     #[test]
     fn a_token_is_only_sent_over_tls() {
         let address = |url| server(url).map(|it| it.1);

@@ -52,7 +52,7 @@ impl Change {
             format!("/v1/vms/{}", self.name),
         );
         let update = async |context: &Context, _| {
-            let mut definition = vm::look(context, &self.name, None).await?.definition();
+            let mut definition = vm::look(context, &self.name).await?.definition();
             let before = json!(definition);
             definition.settings.egress = self.rules.policy();
             context

@@ -246,7 +246,7 @@ async fn migrate(
     named: Named,
     request: Value,
 ) -> Result<(Named, Goal), ClientError> {
-    let before = look(context, &named.name, None).await?;
+    let before = look(context, &named.name).await?;
     post(context, &named.name, "migrate", request).await?;
     Ok((named, Goal::Migrated(before.generation)))
 }
@@ -262,7 +262,7 @@ async fn fail_over(
         json!({"accept_loss": accept_loss}),
     )
     .await?;
-    let wanted = look(context, &named.name, None).await?.wanted;
+    let wanted = look(context, &named.name).await?.wanted;
     Ok((named, Goal::State(wanted)))
 }
 
@@ -313,7 +313,7 @@ pub(crate) async fn restart(
     wait: Wait,
 ) -> Result<Goal, Failure> {
     let before = match request["at_once"] == true {
-        true => look(context, name, None).await?.generation,
+        true => look(context, name).await?.generation,
         false => {
             Box::pin(resume_for_reboot(context, name, wait))
                 .await?
@@ -330,11 +330,11 @@ pub(crate) async fn resume_for_reboot(
     name: &Name,
     wait: Wait,
 ) -> Result<VmDocument, Failure> {
-    if look(context, name, None).await?.wanted == Wanted::Suspended {
+    if look(context, name).await?.wanted == Wanted::Suspended {
         post(context, name, "want", json!({"wanted": Wanted::Running})).await?;
         wait::until(context, name, Goal::State(Wanted::Running), wait).await?;
     }
-    Ok(look(context, name, None).await?)
+    Ok(look(context, name).await?)
 }
 
 /// Tells the user which disks of a new VM existed already, and what puts their data at risk.
@@ -616,16 +616,15 @@ pub(crate) fn print(context: &Context, vms: &Reading<Vec<Namespaced<VmStatus>>>)
     table.print();
 }
 
-/// The VM's current state. With `after`, the node responds once the VM has changed after that revision.
-pub(crate) async fn look(
-    context: &Context,
-    name: &Name,
-    after: Option<u64>,
-) -> Result<VmDocument, ClientError> {
-    look_as(context, name, after).await
+/// The VM's current state.
+pub(crate) async fn look(context: &Context, name: &Name) -> Result<VmDocument, ClientError> {
+    context
+        .ask(Method::GET, &format!("/v1/vms/{name}"), None)
+        .await
 }
 
-/// Like [`look`], for any type that the VM's status has the fields of.
+/// Like [`look`], for any type that the VM's status has the fields of. It does not wait for an unavailable cluster. With
+/// `after`, the node responds once the VM has changed after that revision.
 pub(crate) async fn look_as<T: serde::de::DeserializeOwned>(
     context: &Context,
     name: &Name,

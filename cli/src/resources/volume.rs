@@ -237,7 +237,7 @@ async fn update(context: &Context, name: &Name, request: VolumePatch, wait: Wait
     let Some(before) = before.filter(|_| !wait.no_wait) else {
         return Ok(());
     };
-    let now = vm::look(context, &before.name, None).await?;
+    let now = vm::look(context, &before.name).await?;
     let has_changed = (now.wanted, now.generation) != (before.wanted, before.generation);
     // Another request may have started or moved the VM since it was read, so the reboot begins from a newer generation.
     let is_shutting_down =

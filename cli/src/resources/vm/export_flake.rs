@@ -14,7 +14,7 @@ use crate::{Context, Ended, input, output};
 const URL_PLACEHOLDER: &str = "BLIXARD_URL";
 
 pub(crate) async fn run(context: &Context, name: &Name) -> Ended {
-    let vm = crate::vm::look(context, name, None).await?.definition();
+    let vm = crate::vm::look(context, name).await?.definition();
     let url = registered_url();
     // A flake cannot declare a storage class, so the command in its header has it.
     let class = vm

@@ -44,7 +44,7 @@ impl Fork {
                 .collect::<Result<_, _>>()?,
             None => vec![self.new.clone()],
         };
-        let source = look(context, &self.name, None).await?;
+        let source = look(context, &self.name).await?;
         let (is_suspended, has_several_disks) = (
             source.wanted == Wanted::Suspended,
             source.spec.disks.len() > 1,
@@ -133,7 +133,7 @@ impl Fork {
 
     /// A cluster with older nodes can fork only the memory of a suspended VM.
     async fn fork_suspended(&self, context: &Context, names: &[Name]) -> Ended {
-        let before = look(context, &self.name, None).await?.wanted;
+        let before = look(context, &self.name).await?.wanted;
         post(
             context,
             &self.name,

@@ -46,7 +46,7 @@ impl Update {
     }
 
     async fn attempt(&self, context: &Context, is_first: bool) -> Ended {
-        let vm = super::look(context, &self.name, None).await?;
+        let vm = super::look(context, &self.name).await?;
         let mut table = json!(vm.definition());
         // With the class in one key, a new class replaces all of it.
         blixard_api::written::restore_class(&mut table);
