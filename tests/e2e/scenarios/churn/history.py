@@ -54,7 +54,7 @@ class Command(Event):
     # Its writes to the model.
     effects: dict = field(default_factory=dict)
     # The writes that revert those, if it fails after they have become visible.
-    undo: dict = field(default_factory=dict)
+    undo: dict = field(default_factory=dict, kw_only=True)
     # What it copies into its first subject.
     origin: Origin | None = None
     may_boot: bool = False
