@@ -54,7 +54,7 @@ use crate::export::context::lazy_bucket::LazyBucket;
 use crate::export::context::regroups::Regroups;
 use crate::export::context::shard_map::ShardMap;
 use crate::export::context::upload_limiter::UploadLimiter;
-use crate::export::context::{ExportConfig, ShardContext};
+use crate::export::context::{ExportConfig, ShardContext, inbox};
 use crate::export::document::of_export;
 use crate::export::journal::JournalConfig;
 use crate::export::meter::Meters;
@@ -65,7 +65,6 @@ use crate::export::prefetch::spill;
 use crate::export::prefetch::warm_up::READS_MAX as WARM_READS_MAX;
 use crate::export::read::fetch_scheduler::FetchScheduler;
 use crate::export::read::fork_base::Lineage;
-use crate::export::read::parent_log;
 use crate::export::registry::Registry;
 use crate::operations::Operations;
 use crate::sync::plan::SegmentLimits;
@@ -263,7 +262,7 @@ impl<W: World> Shard<W> {
     /// Starts the background tasks, and reopens the volumes in `held`.
     fn start(registry: Rc<Registry<W>>, held: Vec<String>) -> Self {
         let context = registry.context();
-        parent_log::serve_siblings(context);
+        inbox::serve(context);
         context
             .world
             .spawn(spill::run(context.cache.clone(), Rc::downgrade(context)));

@@ -1,6 +1,7 @@
 //! State shared by all exports of a shard: cache, store, identity and settings.
 
 pub(crate) mod cut_budget;
+pub(crate) mod inbox;
 mod inline_budget;
 pub mod lazy_bucket;
 pub(crate) mod regroups;

@@ -11,7 +11,9 @@ pub(crate) mod confirm;
 pub(crate) mod decide;
 pub(crate) mod history;
 pub(crate) mod options;
+pub(crate) mod other_shards;
 pub(crate) mod refusals;
+mod snapshot;
 mod waking;
 
 use std::rc::Rc;
@@ -19,7 +21,7 @@ use std::rc::Rc;
 use blockcache::{CacheError, CacheVolume, Epoch, Id, LocalVolume, Opened};
 use futures_util::future::join_all;
 use glidefs_nbd::device::ConnectError;
-use glidefs_volume::{Members, Owner, RootView, Volume, VolumeError, VolumeState};
+use glidefs_volume::{Members, Owner, RootView, Volume, VolumeError};
 use world::World;
 
 use super::context::ShardContext;
@@ -31,9 +33,7 @@ use super::group::bind;
 use super::prefetch::boot;
 use super::read::fork_base::Base;
 use super::read::read_only::{self, Reading};
-use super::registry::check_name;
 use super::{Export, Parts, Role, journal};
-use crate::control::HEAD;
 use decide::{Joint, Ours, Plan, Records, Refusal, Seen, decide, join};
 use options::{OpenOptions, Purpose};
 use refusals::{check_named, check_no_lost_fork, refused, unavailable, unfit_text};
@@ -326,6 +326,7 @@ impl<W: World> ShardContext<W> {
             Joint::Take => {
                 let is_known = |it: &Volume<W>| self.cache.volume(it.root().volume).is_some();
                 self.check_log(name, members.volumes().iter().all(is_known))?;
+                Box::pin(other_shards::check(self, &members)).await?;
                 self.take(&members, &records, options).await
             }
         }
@@ -656,6 +657,8 @@ impl<W: World> ShardContext<W> {
         for volume in members.volumes() {
             self.note_taken(&volume.root()).await?;
         }
+        // Only now, so that two shards that refuse each other both list their salvage.
+        Box::pin(other_shards::check(self, &members)).await?;
         if let (Role::ReadOnly, Some(held_back)) = (role, self.news("read-only", &root.name)) {
             tracing::info!(export = %root.name, owner = %owner_text(root.owner.as_ref()), epoch = %root.epoch, cut = %root.cut, held_back, "opened read-only: another node owns the volume; `glidefs export promote {}` takes ownership", root.name);
         }
@@ -674,75 +677,6 @@ impl<W: World> ShardContext<W> {
         let exports: Vec<Rc<Export<W>>> = exports.collect();
         read_only::watch(self, &exports, Reading::Volumes(members), pin, claim);
         Ok(Attempted::Opened(exports))
-    }
-
-    /// Opens a snapshot for reading.
-    pub(crate) async fn open_snapshot(
-        &self,
-        volume: &str,
-        snapshot: &str,
-    ) -> Result<Volume<W>, ConnectError> {
-        self.open_snapshot_of(volume, snapshot, None).await
-    }
-
-    /// With `owner`, its list of snapshots is used instead of the store's.
-    pub(super) async fn open_snapshot_of(
-        &self,
-        volume: &str,
-        snapshot: &str,
-        owner: Option<&Volume<W>>,
-    ) -> Result<Volume<W>, ConnectError> {
-        check_name(volume)?;
-        if snapshot != HEAD {
-            check_name(snapshot)?;
-        }
-        let name = format!("{volume}@{snapshot}");
-        let failed = |error: VolumeError| match error {
-            VolumeError::Vanished { .. } => ConnectError::Unknown(format!(
-                "cannot open the snapshot: no export `{volume}`; list exports with `glidefs export list --all`"
-            )),
-            error => unavailable(&name, &error),
-        };
-        let bucket = self.lazy_bucket.bucket().await.map_err(failed)?;
-        let opened = match owner {
-            _ if snapshot == HEAD => {
-                let opened = Box::pin(bucket.open_volume(volume)).await;
-                let has_data = |it: &Volume<W>| {
-                    matches!(it.root().state, VolumeState::Open | VolumeState::Detached)
-                };
-                opened.map(|it| Some(it).filter(has_data))
-            }
-            Some(owner) => Box::pin(owner.open_snapshot(snapshot)).await,
-            None => Box::pin(bucket.open_snapshot(volume, snapshot)).await,
-        };
-        opened.map_err(failed)?.ok_or_else(|| {
-            ConnectError::Unknown(format!(
-                "`{volume}` has no snapshot `{snapshot}`; see `glidefs snapshot list {volume}`"
-            ))
-        })
-    }
-
-    /// Wraps an open snapshot in an export. A pin keeps it readable even if the snapshot is deleted.
-    pub(crate) async fn snapshot_export(
-        &self,
-        name: &str,
-        volume: Volume<W>,
-        owner: Option<&Volume<W>>,
-    ) -> Result<Rc<Export<W>>, ConnectError> {
-        let pinned = Box::pin(volume.pin_snapshot(owner, &self.owner.host)).await;
-        let Some(pin) = pinned.map_err(|error| unavailable(name, &error))? else {
-            return Err(ConnectError::Unavailable(format!(
-                "`{name}` was deleted while it was being opened; reconnect to look up the name again"
-            )));
-        };
-        let opened = Opened {
-            name: name.to_owned(),
-            ..opened(&volume.root())
-        };
-        let export = self.export(Role::ReadOnly, opened, None, Some(volume.clone()));
-        let reading = Reading::Snapshot(volume);
-        read_only::watch(self, std::slice::from_ref(&export), reading, pin, None);
-        Ok(export)
     }
 
     pub(super) fn cache_failed(&self, name: &str, error: &CacheError) -> ConnectError {

@@ -128,6 +128,11 @@ impl ShardMap {
         self.board().caches[self.own] = Some(cache);
     }
 
+    /// Whether the cache ID is that of one of this server's shards.
+    pub(crate) fn has_cache(&self, cache: Id) -> bool {
+        self.board().caches.contains(&Some(cache))
+    }
+
     /// Assigns the name to this shard.
     pub(crate) fn keep(&self, name: &str) {
         self.board().settle(name, self.own);

@@ -5,17 +5,17 @@ use std::sync::OnceLock;
 use blockcache::SharedFills;
 use world::sync::Sender;
 
+use super::inbox::LogRequest;
 use crate::export::prefetch::whole::Reservations;
 use crate::export::read::in_flight::InFlightFetches;
-use crate::export::read::parent_log::FramesRequest;
 
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) fills: SharedFills,
     pub(crate) flights: InFlightFetches,
     pub(crate) reservations: Reservations,
-    /// By shard, once it runs: its queue of requests for frames in its log.
-    pub(crate) logs: Box<[OnceLock<Sender<FramesRequest>>]>,
+    /// By shard, once it runs: its queue of requests from the other shards.
+    pub(crate) logs: Box<[OnceLock<Sender<LogRequest>>]>,
 }
 
 impl Shared {

@@ -14,16 +14,15 @@ use bytes::Bytes;
 use glidefs_volume::{FrameRef, Volume};
 use world::World;
 use world::race::{First, race};
-use world::sync::{channel, oneshot};
+use world::sync::oneshot;
 
 use super::fork_base::Lineage;
 use super::frames::{Piece, index};
 use crate::export::context::ShardContext;
+use crate::export::context::inbox::LogRequest;
 use crate::export::context::shard_map::ShardMap;
 use crate::export::{Export, Role};
 
-/// Requests queued for one shard. When it has more, the frames come from the store.
-const REQUESTS_MAX: usize = 256;
 /// A stalled shard delays another's read for at most this long.
 const SIBLING_WAIT_MAX: Duration = Duration::from_millis(250);
 
@@ -116,7 +115,7 @@ pub(crate) async fn ask_sibling<W: World>(
     };
     siblings.shared().logs[shard]
         .get()?
-        .try_send(request)
+        .try_send(LogRequest::Frames(request))
         .ok()?;
     match race(data, world.sleep(SIBLING_WAIT_MAX)).await {
         First::Left(data) => data.ok(),
@@ -125,19 +124,10 @@ pub(crate) async fn ask_sibling<W: World>(
 }
 
 /// Starts answering [`ask_sibling`].
-pub(crate) fn serve_siblings<W: World>(context: &ShardContext<W>) {
-    let ((requests, mut queue), logs) = (channel(REQUESTS_MAX), &context.siblings.shared().logs);
-    if logs.len() == 1 || logs[context.siblings.own()].set(requests).is_err() {
-        return;
+pub(crate) fn start_answer<W: World>(context: &ShardContext<W>, request: FramesRequest) {
+    if let Some(parent) = context.lineage.writer(request.parent) {
+        context.world.spawn(answer(parent, request));
     }
-    let (world, lineage) = (context.world.clone(), Rc::clone(&context.lineage));
-    context.world.spawn(async move {
-        while let Some(request) = queue.recv().await {
-            if let Some(parent) = lineage.writer(request.parent) {
-                world.spawn(answer(parent, request));
-            }
-        }
-    });
 }
 
 async fn answer<W: World>(parent: Rc<Export<W>>, request: FramesRequest) {
