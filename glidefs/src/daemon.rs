@@ -171,9 +171,7 @@ async fn serve(
     let started = ready_or_signal(shard.ready(), signals.next()).await;
     let ready = started.unwrap_or_else(|signal| stop_at_once(signal))?;
     Box::pin(declared).await;
-    let cache_watch =
-        cache_watch::CacheWatch::new(&settings::cache_folders(&config, host::Host::detect()));
-    spawn(cache_watch.run(control.clone(), fault));
+    spawn(shard.cache_watch().run(control.clone(), fault));
     tracing::info!(config = %config.origin, "ready");
     output::line(banner::text(&config, &ready, &tls_addresses, &api_url));
     supervisor.ready();

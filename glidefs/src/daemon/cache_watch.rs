@@ -17,20 +17,29 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Device and inode number.
 type FileId = (u64, u64);
 
-/// The files that hold the shards' unpublished writes.
+/// The files that hold a shard's unpublished writes. The ID is `None` if the file vanished while the shard opened it.
 #[derive(Clone, Debug)]
-pub(super) struct CacheWatch(Vec<(PathBuf, FileId)>);
+pub(super) struct CacheFiles(Vec<(PathBuf, Option<FileId>)>);
+
+impl CacheFiles {
+    /// Call this after the shard has opened its cache, and before any client connects.
+    pub(super) fn identify(directory: &Path) -> Self {
+        let [log, ring] = ["log", "ring"].map(|name| {
+            let path = directory.join(name);
+            let id = file_id(&path).ok();
+            (path, id)
+        });
+        // A shard runs without a ring if its disk has no space for one.
+        let ring = ring.1.is_some().then_some(ring);
+        Self(std::iter::once(log).chain(ring).collect())
+    }
+}
+
+/// The files of all shards.
+#[derive(Clone, Debug)]
+pub(super) struct CacheWatch(pub(super) Vec<CacheFiles>);
 
 impl CacheWatch {
-    pub(super) fn new(directories: &[PathBuf]) -> Self {
-        let files = |directory: &PathBuf| ["log", "ring"].map(|name| directory.join(name));
-        let logs = directories.iter().flat_map(files);
-        Self(
-            logs.filter_map(|log| Some((log.clone(), file_id(&log).ok()?)))
-                .collect(),
-        )
-    }
-
     /// Never returns. Sets `fault` for as long as a file is missing.
     #[expect(clippy::disallowed_methods, reason = "edge: real time")]
     pub(super) async fn run(self, control: Control, fault: watch::Sender<Option<String>>) {
@@ -52,14 +61,34 @@ impl CacheWatch {
     }
 
     fn missing(self) -> Option<PathBuf> {
-        let is_missing = |(log, opened): &(PathBuf, FileId)| match file_id(log) {
-            Ok(found) => found != *opened,
+        let is_missing = |(log, opened): &(PathBuf, Option<FileId>)| match file_id(log) {
+            Ok(found) => Some(found) != *opened,
             Err(error) => matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory),
         };
-        self.0.into_iter().find(is_missing).map(|(log, _)| log)
+        let mut files = self.0.into_iter().flat_map(|shard| shard.0);
+        files.find(is_missing).map(|(log, _)| log)
     }
 }
 
 fn file_id(path: &Path) -> std::io::Result<FileId> {
     std::fs::metadata(path).map(|it| (it.dev(), it.ino()))
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "real files")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_is_required_from_the_start_and_a_ring_is_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("log");
+        let watch = || CacheWatch(vec![CacheFiles::identify(directory.path())]);
+        let without_log = watch();
+        assert_eq!(without_log.clone().missing(), Some(log.clone()));
+
+        std::fs::write(&log, "").unwrap();
+        assert_eq!(without_log.missing(), Some(log));
+        assert_eq!(watch().missing(), None);
+    }
 }

@@ -23,6 +23,7 @@ use world::linux::{Door, LinuxConfig, LinuxListener, LinuxWorld};
 use world::sync::{Receiver, Sender, channel, oneshot, watch};
 use world::{Address, Listener, World};
 
+use super::cache_watch::{CacheFiles, CacheWatch};
 use super::handover::Baton;
 use super::host::Host;
 use super::settings::{self, StoreSettings};
@@ -53,6 +54,7 @@ const MAP_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct ShardThreads {
     ready: Option<oneshot::Receiver<Vec<Address>>>,
+    opened: watch::Receiver<Vec<CacheFiles>>,
     running: Vec<oneshot::Receiver<Ended>>,
     left: Left,
 }
@@ -112,8 +114,8 @@ struct Plan {
     edge: Handle,
     /// Channels for moving connections between shards. `None` if there is only one shard.
     beside: Option<Beside>,
-    /// How many shards have opened their logs. An export's shard is unknown until all have.
-    opened: Arc<watch::Sender<usize>>,
+    /// The files of the shards that have opened their logs. An export's shard is unknown until all have.
+    opened: Arc<watch::Sender<Vec<CacheFiles>>>,
     /// The number of shards.
     count: usize,
 }
@@ -150,7 +152,7 @@ impl ShardThreads {
         let mut besides = besides(count);
         let (ready, is_ready) = oneshot::channel();
         let mut ready = Some(ready);
-        let opened = Arc::new(watch::Sender::new(0));
+        let opened = Arc::new(watch::Sender::new(Vec::new()));
         let linux = linux(edge.clone()).spinning(config.nbd.spin);
         let clients_come_for = match orders.baton.clients.is_empty() {
             true => Duration::ZERO,
@@ -195,6 +197,7 @@ impl ShardThreads {
         }
         Ok(Self {
             ready: Some(is_ready),
+            opened: opened.subscribe(),
             running,
             left: Left::default(),
         })
@@ -212,6 +215,11 @@ impl ShardThreads {
                 Ended::Stopped(_) => Err(Failure::refused("stopped while starting")),
             },
         }
+    }
+
+    /// Call this once the shards are serving.
+    pub(super) fn cache_watch(&self) -> CacheWatch {
+        CacheWatch(self.opened.borrow().clone())
     }
 
     /// Waits until all shards have stopped or one has failed. Must not be called again after it completes.
@@ -352,16 +360,17 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
     // refused.
     let Baton { doors, clients, .. } = plan.orders.baton;
     let early = listen_early(&world, &plan.doors, doors).await;
-    let shard = open_shard(&world, &plan.store, plan.edge, plan.shard, plan.publishing).await?;
+    let (shard, files) =
+        open_shard(&world, &plan.store, plan.edge, plan.shard, plan.publishing).await?;
     if plan.prepare_on_connect {
         shard.exports().prepare_on_connect();
     }
     world.spawn(keep_memory_small(world.clone(), Rc::downgrade(&shard)));
     world.spawn(keep_maps_offline(world.clone(), Rc::downgrade(&shard)));
-    plan.opened.send_modify(|opened| *opened += 1);
+    plan.opened.send_modify(|opened| opened.push(files));
     let mut opened = plan.opened.subscribe();
     // This cannot hang: a shard that fails to open ends the process.
-    let _all = opened.wait_for(|opened| *opened == plan.count).await;
+    drop(opened.wait_for(|opened| opened.len() == plan.count).await);
     let listeners = match early {
         Ok(listeners) => listeners,
         // The cache's previous process may have held the addresses until now. Otherwise this reports the error.
@@ -429,7 +438,7 @@ async fn open_shard(
     edge: Handle,
     config: ShardConfig,
     publishing: settings::Publishing,
-) -> Result<Rc<Shard<LinuxWorld>>, Failure> {
+) -> Result<(Rc<Shard<LinuxWorld>>, CacheFiles), Failure> {
     let journal_store = publishing
         .journal_bucket
         .as_ref()
@@ -448,7 +457,7 @@ async fn open_shard(
     shard
         .inspect(|it| it.set_sync_options(publishing.sync))
         .inspect(|it| super::writers::start(&it.exports(), &directory))
-        .map(Rc::new)
+        .map(|it| (Rc::new(it), CacheFiles::identify(&directory)))
         .map_err(|error| Failure::refused(start_text(&error)))
 }
 

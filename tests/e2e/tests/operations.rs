@@ -105,22 +105,65 @@ fn a_stop_releases_the_pins_of_its_readers() -> Result<()> {
     Ok(())
 }
 
+/// Renames the directory first, because the running server could create a file in it during the deletion.
+fn delete_cache(site: &Site) -> std::io::Result<()> {
+    let renamed = site.path("deleted-cache");
+    std::fs::rename(&site.settings.cache_dir, &renamed)?;
+    std::fs::remove_dir_all(renamed)
+}
+
 #[test]
 fn a_deleted_cache_fails_the_health_check_and_is_drained() -> Result<()> {
     let mut site = Site::with(|it| it.sync_delay_ms = 3_600_000)?;
     let mut client = site.server.connect("vm")?;
     client.write(0, &[7; 4096])?;
-    std::fs::remove_dir_all(&site.settings.cache_dir)?;
-    ensure!(wait_until(TIMEOUT, || site
-        .server
-        .export("vm")
-        .is_ok_and(|it| it["dirty_bytes"] == 0)));
+    delete_cache(&site)?;
+    let is_drained = wait_until(TIMEOUT, || {
+        let export = site.server.export("vm");
+        export.is_ok_and(|it| it["dirty_bytes"] == 0)
+    });
+    ensure!(is_drained, "{}", site.server.log_tail());
     let health = site.server.ask("GET", "/healthz", None)?;
     ensure!(
         health.status == 503 && health.body.contains("deleted"),
         "{health:?}"
     );
     assert_eq!(site.server.ask("POST", "/api/upgrade", None)?.status, 409);
+    site.server.kill()?;
+    site.move_on()?;
+    assert_eq!(site.server.connect("vm")?.read(0, 4096)?, [7; 4096]);
+    Ok(())
+}
+
+/// The server already accepts writes while a declared export waits for the store.
+#[test]
+fn a_cache_that_is_deleted_during_startup_is_drained() -> Result<()> {
+    let mut site = Site::with(|it| (it.sync_delay_ms, it.shards) = (3_600_000, 2))?;
+    site.server.connect("vm")?.write(0, &[1; 4096])?;
+    site.server.kill()?;
+    site.s3.faults.outage.store(true, Ordering::SeqCst);
+    let mut settings = site.settings.clone();
+    settings.declared_export = Some("declared".to_owned());
+    site.server = server::Server::spawn(&site.path("restarted"), &settings)?;
+    ensure!(
+        wait_until(TIMEOUT, || site.server.export("vm").is_ok()),
+        "{}",
+        site.server.log_tail()
+    );
+
+    let mut client = site.server.connect("vm")?;
+    client.write(0, &[7; 4096])?;
+    delete_cache(&site)?;
+    site.s3.faults.outage.store(false, Ordering::SeqCst);
+    let is_drained = wait_until(TIMEOUT, || {
+        let (health, export) = (
+            site.server.ask("GET", "/healthz", None),
+            site.server.export("vm"),
+        );
+        health.is_ok_and(|it| it.status == 503 && it.body.contains("deleted"))
+            && export.is_ok_and(|it| it["dirty_bytes"] == 0)
+    });
+    ensure!(is_drained, "{}", site.server.log_tail());
     site.server.kill()?;
     site.move_on()?;
     assert_eq!(site.server.connect("vm")?.read(0, 4096)?, [7; 4096]);

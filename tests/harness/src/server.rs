@@ -53,6 +53,8 @@ pub struct Settings {
     pub shards: usize,
     pub password: Option<String>,
     pub auto_create_size_gb: Option<f64>,
+    /// The name of an export that the server creates at startup.
+    pub declared_export: Option<String>,
     pub sync_delay_ms: u64,
     /// None: the default of the product.
     pub compression: Option<String>,
@@ -77,6 +79,7 @@ impl Settings {
             shards: shards_asked(),
             password: Some("correct horse battery staple".to_owned()),
             auto_create_size_gb: Some(1.0),
+            declared_export: None,
             sync_delay_ms: 200,
             compression: None,
             spin_us: None,
@@ -116,6 +119,9 @@ impl Settings {
         writeln!(text, "address = \"{nbd}\"")?;
         if let Some(size) = self.auto_create_size_gb {
             writeln!(text, "auto_create_size_gb = {size:?}")?;
+        }
+        if let Some(name) = &self.declared_export {
+            writeln!(text, "exports = [{{ name = {name:?}, size_gb = 1 }}]")?;
         }
         if let Some(spin_us) = self.spin_us {
             writeln!(text, "spin_us = {spin_us}")?;
@@ -174,11 +180,18 @@ impl Server {
         Self::try_start(folder, settings)
     }
 
+    fn try_start(folder: &Path, settings: &Settings) -> Result<Self> {
+        let mut server = Self::spawn(folder, settings)?;
+        server.wait_until_ready()?;
+        Ok(server)
+    }
+
+    /// Starts the binary without waiting for it.
     #[expect(
         clippy::disallowed_methods,
         reason = "a test starts real processes on real files"
     )]
-    fn try_start(folder: &Path, settings: &Settings) -> Result<Self> {
+    pub fn spawn(folder: &Path, settings: &Settings) -> Result<Self> {
         std::fs::create_dir_all(folder)?;
         let socket = folder.join("nbd.sock");
         let (nbd, api) = (free_address()?, free_address()?);
@@ -205,15 +218,13 @@ impl Server {
             .stderr(log)
             .spawn()
             .with_context(|| format!("starting {words:?}"))?;
-        let mut server = Self {
+        Ok(Self {
             child,
             folder: folder.to_owned(),
             socket,
             nbd,
             api,
-        };
-        server.wait_until_ready()?;
-        Ok(server)
+        })
     }
 
     fn wait_until_ready(&mut self) -> Result<()> {
