@@ -156,7 +156,7 @@ fn a_new_cluster_goes_on_with_the_disks_of_a_lost_one() -> Result<()> {
     // The disk knows the number of its newest placement, which is not the first.
     cluster.ask(0, &["vm", "sleep", "web"])?;
     cluster.ask(0, &["vm", "wake", "web"])?;
-    cluster.lose(0);
+    cluster.lose(0)?;
     std::fs::remove_dir_all(cluster.data(0))?;
 
     cluster.run(0)?;
@@ -460,7 +460,7 @@ fn a_machine_outlives_the_loss_of_its_node() -> Result<()> {
     let left = || std::fs::read_dir(cluster.data(second).join("vms")).map_or(1, Iterator::count);
     ensure!(wait_until(PATIENCE, || left() == 0), "it is there still");
 
-    cluster.lose(third);
+    cluster.lose(third)?;
     let fourth = runs_elsewhere(&cluster, third)?;
     ensure!(boots(&cluster, fourth)? > 0, "it did not boot");
     wait_for_shell(&cluster, fourth)?;

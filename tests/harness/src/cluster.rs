@@ -223,10 +223,15 @@ impl Cluster {
         )
     }
 
-    /// kill -9 of all that the node runs, as if its power were cut.
-    pub fn lose(&mut self, node: usize) {
+    /// kill -9 of all that the node runs, as if its power were cut. Waits until the node can start again.
+    pub fn lose(&mut self, node: usize) -> Result<()> {
+        let socket = self.disks(node)?;
         self.kill(node);
-        self.cut_power(node).ok();
+        self.cut_power(node)?;
+        // A killed server keeps its sockets until its disk I/O has finished.
+        let is_closed = wait_until(START_WAIT_MAX, || UnixStream::connect(&socket).is_err());
+        ensure!(is_closed, "the killed GlideFS still listens");
+        Ok(())
     }
 
     /// The same at once, for who does not run the node again.

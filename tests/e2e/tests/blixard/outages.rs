@@ -66,7 +66,7 @@ fn salvage_is_saved_before_the_vm_migrates_back() -> Result<()> {
     let faults = Arc::clone(&cluster.store().context("no S3 server")?.faults);
     faults.set("outage=1")?;
     cluster.say(0, "web", &format!("echo {MARKER} >/data/note; sync"))?;
-    cluster.lose(on);
+    cluster.lose(on)?;
     faults.set("outage=0")?;
     runs_elsewhere(&cluster, on)?;
     cluster.run(on)?;
