@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use world::race::{First, race};
 use world::store::Part;
 use world::{Listed, Object, Store, StoreError, StoreErrorKind, World};
 
@@ -76,10 +77,31 @@ pub(crate) async fn create<W: World>(
             return Ok(());
         }
         if !conflict && !may_repeat(&error, attempt) || is_last(&error, attempt) {
-            return Err(error);
+            return Err(Box::pin(find_cause(world, store, key, error)).await);
         }
         back_off(world, attempt, error.retry_after).await;
         attempt += 1;
+    }
+}
+
+/// A store that refuses a large upload may close the connection before the client can read why. A request without a body
+/// gets that response.
+async fn find_cause<W: World>(
+    world: &W,
+    store: &impl Store,
+    key: &str,
+    error: StoreError,
+) -> StoreError {
+    if error.kind != StoreErrorKind::Unknown {
+        return error;
+    }
+    let read = store.get(key, Part::Suffix(1));
+    match race(read, world.sleep(WAIT_MAX)).await {
+        First::Left(Err(cause)) if cause.kind == StoreErrorKind::Refused => StoreError {
+            operation: error.operation,
+            ..cause
+        },
+        _ => error,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The outcomes of a compare-and-swap (rule 13), one by one.
 
 use super::*;
-use crate::store::retry::ATTEMPTS_MAX;
+use crate::store::retry::{self, ATTEMPTS_MAX};
 
 fn prepared() -> (TestStore, Node, Volume<TestWorld>) {
     let store = TestStore::default();
@@ -80,6 +80,29 @@ fn attempts_are_bounded() {
     let before = store.counts().puts;
     node.try_publish(&volume, &change).expect_err("an outage");
     assert_eq!(store.counts().puts - before, ATTEMPTS_MAX as usize);
+}
+
+#[test]
+fn an_upload_that_is_cut_off_reports_a_refusal_as_its_cause() {
+    use StoreErrorKind::{Refused, Retry, Unknown};
+    for (read, expected) in [
+        (Some(Refused), Refused),
+        (Some(Retry), Unknown),
+        (None, Unknown),
+    ] {
+        let (store, node, _volume) = prepared();
+        store.fail(
+            "create",
+            vec![Fault::Before(Unknown); ATTEMPTS_MAX as usize],
+        );
+        store.fail("get", read.map(Fault::Before));
+        let world = node.world.clone();
+        let created = node
+            .world
+            .run(async move { retry::create(&world, &store, "segment", page(1).into()).await });
+        let error = created.expect_err("every attempt fails");
+        assert_eq!((error.operation, error.kind), ("create", expected));
+    }
 }
 
 #[test]
