@@ -171,7 +171,10 @@ impl DeploymentSpec {
 
 /// The VM `NAME-SUFFIX`, with disks that are named after it.
 pub fn replica(template: &VmDefinition, suffix: &str) -> Result<VmDefinition, Invalid> {
-    let mut vm = template.fork(&format!("{}-{suffix}", template.spec.name).parse()?, None)?;
+    let name = format!("{}-{suffix}", template.spec.name).parse()?;
+    // Nodes of every release must accept the same templates.
+    template.spec.check_plain_disk_names(&name)?;
+    let mut vm = template.fork(&name, None)?;
     for (disk, original) in vm.spec.disks.iter_mut().zip(&template.spec.disks) {
         disk.from.clone_from(&original.from);
     }

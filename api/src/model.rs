@@ -2,6 +2,8 @@
 //!
 //! Limits may be relaxed but never tightened, because existing Raft logs must stay readable.
 
+mod fork;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::{NonZeroU16, NonZeroU32, NonZeroU64};
@@ -542,36 +544,6 @@ impl VmSpec {
             && (&self.kernel, &self.initrd, &self.command_line)
                 == (&other.kernel, &other.initrd, &other.command_line)
     }
-
-    /// Returns the spec of a new VM whose disks fork this VM's disks, at their current state or at `snapshot`.
-    pub fn fork(&self, name: &Name, snapshot: Option<&str>) -> Result<Self, Invalid> {
-        let at = snapshot.map_or_else(String::new, |it| format!("@{it}"));
-        let disk = |disk: &DiskSpec| {
-            // Forking `web` as `web-2` maps disks `web` and `web-data` to `web-2` and `web-2-data`.
-            let own = disk.name.local().strip_prefix(self.name.local());
-            let own = own.filter(|it| it.is_empty() || it.starts_with('-'));
-            let called = match own {
-                Some(rest) => format!("{name}{rest}"),
-                None => format!("{name}-{}", disk.name.local()),
-            };
-            let written = WrittenDisk {
-                name: called.parse()?,
-                size_gb: disk.size_gb,
-                from: Some(format!("{}{at}", disk.name)),
-                limits: disk.limits,
-            };
-            DiskSpec::try_from(written)
-        };
-        let fork = Self {
-            name: name.clone(),
-            // The source VM keeps its ports.
-            ports: Vec::new(),
-            disks: self.disks.iter().map(disk).collect::<Result<_, _>>()?,
-            ..self.clone()
-        };
-        // Forking `web` as `b` would map both `web-log` and `log` to `b-log`.
-        fork.check().map(|()| fork)
-    }
 }
 
 impl TryFrom<WrittenVm> for VmDefinition {
@@ -742,29 +714,6 @@ mod tests {
         let (one, other) = (memory(&"a".repeat(63)), memory(&"a".repeat(62)));
         assert!(one != other && one.len() <= NAME_CHARS_MAX, "{one}");
         assert!(one.parse::<Name>().is_err(), "a disk may have it");
-    }
-
-    #[test]
-    fn the_disks_of_a_fork_are_called_like_it() {
-        let disks = "disks = [{name = \"web\"}, {name = \"web-log\"}, {name = \"webs\"}]";
-        let web = read(&format!("name = \"web\"\n{disks}")).expect("a machine");
-        let name: Name = "b".parse().expect("a name");
-        let fork = web.fork(&name, Some("v1")).expect("a fork");
-        let called = fork.disks.iter().map(|it| (it.name.as_str(), it.parent()));
-        let begin = |name| Some((name, Some("v1")));
-        assert!(called.eq([
-            ("b", begin("web")),
-            ("b-log", begin("web-log")),
-            ("b-webs", begin("webs")),
-        ]));
-        assert!(web.fork(&name, Some("my v1")).is_err());
-        let disks = "disks = [{name = \"web-log\"}, {name = \"log\"}]";
-        let web = read(&format!("name = \"web\"\n{disks}")).expect("a machine");
-        let error = web.fork(&name, None).expect_err("one name for both");
-        assert!(
-            error.to_string().contains("duplicate disk `b-log`"),
-            "{error}"
-        );
     }
 
     #[test]

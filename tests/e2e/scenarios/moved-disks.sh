@@ -61,6 +61,25 @@ check_backup() {
     prints 'late web web-data' disks web
 }
 
+# In a copy of `app`, both `app-data` and `data` would be `COPY-data`.
+check_similar_names() {
+    local vm
+    stopped_vm app --label app=similar
+    blixard volume create data --size 32M
+    blixard volume attach data app
+    blixard vm start app
+    blixard vm stop app --now
+    blixard backup create similar --schedule '0 0 29 2 *' --selector app=similar
+    blixard backup run similar
+    blixard backup restore app --as restored
+    blixard vm fork app forked
+    for vm in restored forked; do
+        prints '16 32' field "$vm" 'spec.disks[1:] | map(.size_gb * 1024) | join(" ")'
+        is_group "$vm" "$(disks "$vm")"
+        blixard vm stop "$vm" --now
+    done
+}
+
 check_deleted_name() {
     local team
     for team in shop lab; do
@@ -76,4 +95,4 @@ check_deleted_name() {
     blixard describe api
 }
 
-run_steps repeated_rollback backup deleted_name swap
+run_steps repeated_rollback backup similar_names deleted_name swap

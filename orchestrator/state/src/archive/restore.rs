@@ -48,7 +48,7 @@ impl State {
             return Err(refuse(why));
         }
         let name = how.name.as_ref().unwrap_or(&saved.name);
-        let names = saved.new_disk_names(name).map_err(refuse)?;
+        let names = saved.new_disk_names(name, self.schema).map_err(refuse)?;
         let is_disk = |it: &SavedDisk| Some((names.get(&*it.name)?.clone(), it.clone()));
         let mut plan = Restoration {
             namespace: saved.namespace.clone().unwrap_or_else(default_namespace),
@@ -371,15 +371,19 @@ impl State {
 
 impl Saved {
     /// Maps the name of each saved disk, but not that of a memory image.
-    fn new_disk_names(&self, name: &Name) -> Result<BTreeMap<Name, Name>, String> {
+    fn new_disk_names(&self, name: &Name, schema: u32) -> Result<BTreeMap<Name, Name>, String> {
         let Some(vm) = &self.vm else {
             return Ok([(self.name.clone(), name.clone())].into());
         };
         let spec = &vm.definition.spec;
         let renamed = match *name == spec.name {
-            true => spec.clone(),
-            false => spec.fork(name, None).map_err(|error| error.to_string())?,
+            true => Ok(spec.clone()),
+            false if schema >= 13 => spec.fork(name, None),
+            false => spec
+                .check_plain_disk_names(name)
+                .and_then(|()| spec.fork(name, None)),
         };
+        let renamed = renamed.map_err(|error| error.to_string())?;
         let pairs = spec
             .disks
             .iter()

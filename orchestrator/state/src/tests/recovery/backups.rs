@@ -64,6 +64,37 @@ fn a_backup_leaves_the_catalog_whole_with_any_of_its_disks() {
 }
 
 #[test]
+fn a_backup_restores_under_a_new_name_whatever_its_disks_are_called() {
+    for (schema, other) in [SCHEMA, 12]
+        .into_iter()
+        .flat_map(|it| [(it, "db-log".to_owned()), (it, "x".repeat(63))])
+    {
+        let mut log = cluster(schema);
+        let disks = ["db", &other, "log"].map(name);
+        let specs = disks.each_ref().map(|it| json!({"name": it}));
+        let mounts = json!({"/a": other, "/b": "log"});
+        log.apply(json!({"define": {"vm": {"name": "db", "disks": specs, "mounts": mounts}, "how": "create"}}));
+        let saved = log.state.save_vm(&log.state.vms[&name("db")], &disks, 0);
+        log.apply(json!({"archive": {"backed_up": {"snapshot": DAYS[0], "saved": saved}}}));
+        let id = log.state.revision;
+        let how = serde_json::from_value(json!({"name": "new"})).unwrap();
+        let plan = log.state.plan_restore(id, &how, log.at_ms);
+        // An older node refuses the command, so all nodes must.
+        assert_eq!(log.restore(id, Some("new")).is_ok(), schema == SCHEMA);
+        if schema == SCHEMA {
+            let vm = log.state.vms[&name("new")].definition();
+            let forks = log.state.forks_for(&plan.unwrap(), Some("s"));
+            let forks = forks
+                .iter()
+                .map(|it| (&it.0.name, it.0.parent().unwrap().0));
+            let names = Vec::from_iter(vm.spec.disks.iter().map(|it| &it.name));
+            assert!(forks.eq(names.iter().copied().zip(["db", &other, "log"])));
+            assert!(vm.settings.mounts.values().eq(names[1..].iter().copied()));
+        }
+    }
+}
+
+#[test]
 fn a_backup_pins_its_other_disks_until_its_first_one_expires() {
     let mut log = cluster(SCHEMA);
     log.apply(backed_up(&log, DAYS[0]));
