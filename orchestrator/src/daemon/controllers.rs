@@ -1,10 +1,13 @@
 //! Runs each of the node's controllers and listeners as a task of its own.
 
+use std::sync::Arc;
+
 use futures_util::future::OptionFuture;
 use orchestrator_node::agent::guard::lease;
-use orchestrator_node::agent::{cache_report, conditions, idle};
+use orchestrator_node::agent::{Agent, cache_report, conditions, idle};
 use orchestrator_node::functions::triggers::cron;
 use orchestrator_node::logs;
+use orchestrator_node::volumes::Volumes;
 use orchestrator_runtime::clock::now_ms;
 use orchestrator_server::{ingress, lambda, ports, tailscale, udp};
 use orchestrator_service::Node;
@@ -13,12 +16,13 @@ use orchestrator_service::controllers::backups::Backups;
 use orchestrator_service::controllers::gitops::GitOps;
 use orchestrator_service::controllers::trash::Trash;
 use orchestrator_service::controllers::{certificates, leader, scrub};
+use orchestrator_vmm::drivers::Drivers;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use super::assembly::agent;
 
-/// Spawns each future with its own clone of the node.
+/// Spawns each future with its own clone of the node or the agent.
 macro_rules! spawn {
     ($tasks:ident, $node:ident: $($work:expr),* $(,)?) => {$({
         let $node = Box::new($node.clone());
@@ -32,8 +36,11 @@ pub(super) async fn run(node: &Node, lambda: Option<TcpListener>) {
     let lead = tasks
         .spawn(async move { Box::pin(leader::lead(&cluster)).await })
         .id();
+    // Its loops exclude each other with its locks, so there must be only one.
+    let agent = Arc::new(agent(node));
     spawn_cluster(&mut tasks, node);
     spawn_local(&mut tasks, node);
+    spawn_agent(&mut tasks, node, &agent);
     spawn_functions(&mut tasks, node, lambda);
     let supervise = async {
         while let Some(ended) = tasks.join_next_with_id().await {
@@ -46,7 +53,6 @@ pub(super) async fn run(node: &Node, lambda: Option<TcpListener>) {
     };
     let sandboxes = node.config.api.sandboxes.as_ref();
     let spares = sandboxes.map_or(blixard_api::sandbox::SPARES, |it| it.spares);
-    let agent = agent(node);
     // The agent's steps cannot move between threads.
     tokio::select! {
         () = Box::pin(agent.run()) => {}
@@ -94,13 +100,21 @@ fn spawn_cluster(tasks: &mut JoinSet<()>, node: &Node) {
     }
 }
 
+fn spawn_agent(tasks: &mut JoinSet<()>, node: &Node, agent: &Arc<Agent<Drivers, Volumes>>) {
+    let data = node.config.data_dir.clone();
+    let is_managed = node.config.glidefs.api.is_none();
+    let glidefs = is_managed.then(|| node.disks.clone());
+    spawn! { tasks, agent:
+        agent.keep_sweeping(&data, glidefs.as_deref()),
+        agent.keep_salvaging(),
+        agent.keep_disks_attached(),
+    }
+}
+
 fn spawn_local(tasks: &mut JoinSet<()>, node: &Node) {
     let glidefs = &node.config.glidefs;
     let is_managed = glidefs.api.is_none();
     spawn! { tasks, node:
-        agent(&node).keep_sweeping(&node.config.data_dir, is_managed.then_some(&*node.disks)),
-        agent(&node).keep_salvaging(),
-        agent(&node).keep_disks_attached(),
         cache_report::run(&node.cluster, &node.disks),
         conditions::run(&node.cluster, &node.disks, &node.config.data_dir),
         idle::watch_except(&node.cluster, &node.hypervisor, || node.guests.in_use()),

@@ -69,6 +69,8 @@ fn salvage_is_saved_before_the_vm_migrates_back() -> Result<()> {
     cluster.lose(on)?;
     faults.set("outage=0")?;
     runs_elsewhere(&cluster, on)?;
+    // The migration then arrives while the node saves the salvage in the background.
+    faults.set("delay_ms=1000")?;
     cluster.run(on)?;
     let node = format!("node-{on}");
     eventually(
@@ -76,6 +78,13 @@ fn salvage_is_saved_before_the_vm_migrates_back() -> Result<()> {
         &format!("blixard vm migrate web --to {node}"),
         &format!("running on {node}"),
     );
+    faults.set("delay_ms=0")?;
+    let events = cluster.ask(0, &["events", "--of", "web"])?.to_string();
+    ensure!(!events.contains("migration aborted"), "{events}");
+    // The fork that receives the salvage is `web.NUMBER`.
+    let log = std::fs::read_to_string(cluster.data(on).join("glidefs.log"))?;
+    let copies = log.matches("a client connected export=\"web.").count();
+    ensure!(copies == 1, "the salvage was copied {copies} times\n{log}");
     expect(
         &cluster,
         "blixard salvage restore web --boot",
