@@ -119,7 +119,8 @@ def states(origin, seen=()):
         found = {(it.boot, it.second + n) for it in lines for n in range(FENCED_AFTER)}
     else:
         found = kept(origin.name, lines, origin.ended)
-    began = lines[0].after if lines else 0
+    # Until a VM has printed its first line, it may still have the state of its own source.
+    began = lines[0].after if lines and lines[0].before < origin.began else 0
     for command in during(commands_on(origin.name), began, origin.ended):
         if command.origin and command not in seen:
             found |= states(origin_of(command), (*seen, command))
