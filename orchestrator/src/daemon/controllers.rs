@@ -36,7 +36,7 @@ pub(super) async fn run(node: &Node, lambda: Option<TcpListener>) {
     let lead = tasks
         .spawn(async move { Box::pin(leader::lead(&cluster)).await })
         .id();
-    // Its loops exclude each other with its locks, so there must be only one.
+    // The loops must share one agent, because the agent holds the locks that they share.
     let agent = Arc::new(agent(node));
     spawn_cluster(&mut tasks, node);
     spawn_local(&mut tasks, node);
