@@ -31,6 +31,7 @@ mod host;
 mod keys;
 mod nbd_tls;
 mod notify;
+mod ports;
 mod probe;
 mod reload;
 mod repair;
@@ -235,7 +236,8 @@ async fn start_api(config: &FullConfig, api: Api) -> Result<String, Failure> {
         .as_ref()
         .map(Acceptor::reloading)
         .transpose()?;
-    let listener = api::bind(config.api.address)
+    let is_in_use = |error: &api::BindError| matches!(error, api::BindError::InUse { .. });
+    let listener = ports::bind_once_free(config.api.address, api::bind, is_in_use)
         .await
         .map_err(|error| Failure::unusable(error.to_string()))?;
     let url = format!(

@@ -130,6 +130,23 @@ fn a_port_that_is_taken_names_its_key_and_exits_2() {
 }
 
 #[test]
+fn a_start_waits_for_a_port_that_is_about_to_be_released() {
+    let dir = folder(60_000);
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = taken.local_addr().expect("bound").to_string();
+    let config = dir.path().join("glidefs.toml");
+    let text = std::fs::read_to_string(&config).expect("a configuration");
+    std::fs::write(&config, text.replace("127.0.0.1:0", &address)).expect("writable");
+    let mut child = spawn(dir.path(), &["run"]);
+    let mut log = BufReader::new(child.stderr.as_mut().expect("piped")).lines();
+    assert!(log.any(|line| line.expect("text").contains("waiting for it")));
+    drop(taken);
+    let server = Server::of(dir.path(), child);
+    assert_eq!(server.api, format!("http://{address}"));
+    assert_eq!(server.status(), 0);
+}
+
+#[test]
 fn a_folder_that_cannot_be_made_is_named_with_its_key() {
     let dir = tempfile::tempdir().expect("a folder");
     std::os::unix::fs::symlink("/not/mounted", dir.path().join("ssd")).expect("linked");

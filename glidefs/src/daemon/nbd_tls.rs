@@ -25,6 +25,7 @@ use world::linux::{LinuxWorld, LooseStream};
 use world::sync::{Receiver, Semaphore, Sender, channel};
 use x509_parser::extensions::GeneralName;
 
+use super::ports::bind_once_free;
 use super::shard_thread::door_text;
 use crate::config::FullConfig;
 use crate::program::Failure;
@@ -60,7 +61,9 @@ pub(super) async fn listen(
         logging: Semaphore::new(1),
     });
     for address in &config.nbd_addresses {
-        let listener = TcpListener::bind(address).await.map_err(|error| {
+        let is_in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
+        let listener = bind_once_free(*address, TcpListener::bind, is_in_use).await;
+        let listener = listener.map_err(|error| {
             Failure::unusable(door_text(
                 "servers.nbd.address",
                 &Address::Tcp(*address),
