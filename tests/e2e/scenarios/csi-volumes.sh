@@ -17,8 +17,8 @@ start_plugin() {
         --node-id 192.0.2.$N --api http://192.0.2.$N:'$PORT' >/dev/console 2>&1 & echo $! >/run/plugin.pid'
 }
 is_ready() { eventually json_matches .ready.value plugin "$1" Probe; }
-# signal N SIGNAL NAME: returns once the process has exited.
-signal() { node "$1" "pid=\$(cat /run/$3.pid); kill -$2 \$pid; while grep -qs '^State:.[^Z]' /proc/\$pid/task/*/status; do sleep 0.1; done"; }
+# signal N SIGNAL NAME: returns once all threads have exited. A listing of /proc/PID/task can miss some while others exit.
+signal() { node "$1" "pid=\$(cat /run/$3.pid); kill -$2 \$pid; while grep -qsE '^(State:.[^Z]|Threads:.([2-9]|1[0-9]))' /proc/\$pid/status; do sleep 0.1; done"; }
 start() {
     eventually node "$1" true
     start_server "$1"
