@@ -55,9 +55,13 @@ pub(super) async fn run<W: World>(
             Ok(of_export(&export))
         }
         Role::ReadWrite => Ok(of_export(&export)),
-        _ => Err(not_writable(
+        Role::Damaged => Err(not_writable(
             &export,
             "cannot be prepared: unpublished writes are missing on this node; inspect the export, then accept the loss",
+        )),
+        _ => Err(not_writable(
+            &export,
+            "cannot be prepared in its current role; check its status, then retry",
         )),
     }
 }

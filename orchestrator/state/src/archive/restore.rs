@@ -378,10 +378,12 @@ impl Saved {
         let spec = &vm.definition.spec;
         let renamed = match *name == spec.name {
             true => Ok(spec.clone()),
-            false if schema >= 13 => spec.fork(name, None),
-            false => spec
-                .check_plain_disk_names(name)
-                .and_then(|()| spec.fork(name, None)),
+            false if schema < 13 && spec.check_plain_disk_names(name).is_err() => {
+                return Err(format!(
+                    "a disk of `{name}` would get a name that is too long or the same as another disk's; keep the VM's name, or upgrade all nodes first"
+                ));
+            }
+            false => spec.fork(name, None),
         };
         let renamed = renamed.map_err(|error| error.to_string())?;
         let pairs = spec

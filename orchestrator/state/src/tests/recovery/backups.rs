@@ -90,6 +90,8 @@ fn a_backup_restores_under_a_new_name_whatever_its_disks_are_called() {
             let names = Vec::from_iter(vm.spec.disks.iter().map(|it| &it.name));
             assert!(forks.eq(names.iter().copied().zip(["db", &other, "log"])));
             assert!(vm.settings.mounts.values().eq(names[1..].iter().copied()));
+        } else {
+            assert!(plan.is_err_and(|it| it.to_string().contains("upgrade all nodes")));
         }
     }
 }
