@@ -13,7 +13,8 @@ boot_on() {
 
 # Also waits until cloud-init has written all of its files.
 has_address() {
-    eventually guest db 'test -e /run/cloud-init/result.json; sync'
+    # Wait inside the guest, because frequent commands would slow its emulated boot.
+    eventually guest db "timeout $PATIENCE sh -c 'until [ -e /run/cloud-init/result.json ]; do sleep 5; done'; sync"
     PATIENCE=30 eventually guest db "ip address | grep -F 'inet $(field db address)/'"
 }
 
