@@ -151,11 +151,22 @@ def restore_everything():
 
 def settled_backups():
     """Copies them first, because a fault may have interrupted the last copy."""
+    # A run outlives the command that requested it, and prunes backups when it happens.
+    for problem in cluster.remaining(unfinished_runs):
+        history.report(f"a backup run does not finish: {problem}")
     cluster.require(f"backup create copy --keep 0 --schedule @yearly --copy-to {COPY}")
-    # The steward runs one policy at a time, so this also waits for an interrupted run.
     cluster.require("backup run copy")
     cluster.require("backup delete copy")
     return whole_backups()
+
+
+def unfinished_runs():
+    """The policies with a requested run that is waiting or in progress."""
+    return [
+        it["name"]
+        for it in cluster.query("backup list")
+        if it["requested"] > (it.get("last") or {}).get("handled", 0)
+    ]
 
 
 def check_deletions(trash):
